@@ -44,6 +44,10 @@ pub(super) fn fleet_files() -> DataFolder {
     DataFolder::below(Path::new("/run"))
 }
 
+pub(super) fn device_of(path: &Path) -> Option<u64> {
+    path.metadata().ok().map(|about| about.dev())
+}
+
 /// Returns the path of some data, which need not exist. It is `None` for a volume with driver options.
 pub(super) fn path_of(name: &str) -> Option<PathBuf> {
     let path = LocalDisks::default().path(name);
@@ -100,11 +104,10 @@ impl Live {
     /// Returns `true` if a copy of this data has the files of another. A name alone does not tell: there may be a link
     /// or a mount in between.
     pub(super) fn contains(&self, inner: &Self) -> bool {
-        let device = |path: &Path| path.metadata().ok().map(|about| about.dev());
         let part = Path::new(&inner.name).strip_prefix(&self.name);
         let mut between = inner.path.ancestors().take_while(|path| path.starts_with(&self.path));
         part.is_ok_and(|part| self.path.join(part) == inner.path)
-            && between.all(|path| device(path) == device(&self.path))
+            && between.all(|path| device_of(path) == device_of(&self.path))
     }
 
     pub(super) fn parent(&self) -> &Path {

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::DirBuilder;
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::error::{BackupError, Result, refused};
 use crate::machine::content::Content;
-use crate::machine::live::Live;
+use crate::machine::live::{Live, device_of};
 use crate::machine::rsync::{self, Pass};
 use crate::machine::tree::{self, Baseline, Name, Tree};
 use crate::machine::{STATE, Turn, leftovers, record, records};
@@ -97,7 +97,7 @@ pub(super) fn remove_all(stack: &str) -> Result<()> {
 /// Returns the copies on a device, of all stacks.
 pub(super) fn on(device: u64) -> Result<Vec<Record>> {
     let mut all = records::<Record>(RECORDS)?;
-    all.retain(|it| it.directory.metadata().is_ok_and(|about| about.dev() == device));
+    all.retain(|it| device_of(&it.directory) == Some(device));
     Ok(all)
 }
 
@@ -127,10 +127,11 @@ impl Record {
 
     /// Returns the record of a stack's copy of some data, and makes its directory.
     fn open(stack: &str, live: &Live) -> Result<Self> {
-        let device = |path: &Path| path.metadata().ok().map(|about| about.dev());
-        let top = live.path.ancestors().take_while(|it| device(it) == device(&live.path)).last();
+        let top =
+            live.path.ancestors().take_while(|it| device_of(it) == device_of(&live.path)).last();
         // Containers would see a copy inside the data.
-        let top = top.filter(|top| *top != live.path && device(top) != device(STATE.as_ref()));
+        let top =
+            top.filter(|top| *top != live.path && device_of(top) != device_of(STATE.as_ref()));
         let copies =
             top.map_or_else(|| Path::new(STATE).join(COPIES), |top| top.join(ON_OTHER_DISK));
 
@@ -271,7 +272,7 @@ fn check_room(name: &str, directory: &Path, needed: u64) -> Result<()> {
         return Ok(());
     }
 
-    let advice = directory.metadata().map_or_default(|about| leftovers::advice(about.dev()));
+    let advice = device_of(directory).map_or_default(leftovers::advice);
     Err(BackupError::NoRoom(format!(
         "there is no room for a copy of `{name}`: it needs {}, and {} are left below {USE_MAX_PERCENT} % of the disk{advice}",
         size(needed),
