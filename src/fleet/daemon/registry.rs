@@ -91,11 +91,7 @@ impl RegistryClient {
 
     /// Changes or forgets the machine of data.
     pub async fn move_data(&self, name: &str, home: Option<&Home>) -> WriteResult {
-        let key = Key::Data(name.to_owned());
-        match home {
-            Some(home) => self.set(&key, to_json(home)).await,
-            None => self.remove(&key, Expect::Anything).await,
-        }
+        self.set_or_remove(&Key::Data(name.to_owned()), home.map(to_json)).await
     }
 
     /// Writes the record of data, if its last write has this index, or if there is none.
@@ -105,9 +101,7 @@ impl RegistryClient {
         record: &Newest,
         index: Option<u64>,
     ) -> WriteResult {
-        let write =
-            Write::set(to_json(record)).expecting(index.map_or(Expect::Absent, Expect::Index));
-        self.write(&Key::Newest(name.to_owned()), write).await
+        self.swap(&Key::Newest(name.to_owned()), to_json(record), index).await
     }
 
     /// Takes or renews a lock. Returns that of another command, if one has it.
@@ -126,19 +120,13 @@ impl RegistryClient {
 
     /// Frees a lock, unless another command has it.
     pub async fn unlock(&self, key: &str, own: &Lock) -> WriteResult {
-        match self.remove(&Key::Lock(key.to_owned()), Expect::Value(to_json(own))).await {
-            Err(failure) if failure.is(Code::TestFailed) => Ok(()),
-            removed => removed,
-        }
+        self.remove_own(&Key::Lock(key.to_owned()), to_json(own)).await
     }
 
     /// Records or removes the image of a service's version.
     pub async fn set_image(&self, unit: &str, essence: UnitHash, pin: Option<&Pin>) -> WriteResult {
         let key = Key::Image { unit: unit.to_owned(), essence };
-        match pin {
-            Some(pin) => self.set(&key, to_json(pin)).await,
-            None => self.remove(&key, Expect::Anything).await,
-        }
+        self.set_or_remove(&key, pin.map(to_json)).await
     }
 
     /// Writes the record of a service, if its last write has this index, or if there is none.
@@ -148,9 +136,7 @@ impl RegistryClient {
         record: &ServiceRecord,
         index: Option<u64>,
     ) -> WriteResult {
-        let write =
-            Write::set(to_json(record)).expecting(index.map_or(Expect::Absent, Expect::Index));
-        self.write(&Key::Service(unit.to_owned()), write).await
+        self.swap(&Key::Service(unit.to_owned()), to_json(record), index).await
     }
 
     /// Writes the text of a service's version.
@@ -211,6 +197,12 @@ impl RegistryClient {
             }
             used => used,
         }
+    }
+
+    /// Reads the values in a directory, by name.
+    pub async fn texts(&self, folder: &str) -> Result<BTreeMap<String, String>, KeysFailure> {
+        let found = rpc::document::list(&*self.keys, folder).await?.into_iter();
+        Ok(found.map(|(name, node)| (name, node.value.unwrap_or_default())).collect())
     }
 
     /// Reads all feeds, by machine.
@@ -331,13 +323,7 @@ impl RegistryClient {
 
     /// Removes this report, unless another machine has replaced it.
     pub async fn clear_heartbeat(&self, unit: &str, machine: &str) -> WriteResult {
-        match self
-            .remove(&Key::JobHeartbeat(unit.to_owned()), Expect::Value(machine.to_owned()))
-            .await
-        {
-            Err(failure) if failure.is(Code::TestFailed) => Ok(()),
-            result => result,
-        }
+        self.remove_own(&Key::JobHeartbeat(unit.to_owned()), machine.to_owned()).await
     }
 
     /// Publishes the state of a unit.
@@ -478,6 +464,18 @@ impl RegistryClient {
         self.write(key, Write::set(value)).await
     }
 
+    async fn set_or_remove(&self, key: &Key, value: Option<String>) -> WriteResult {
+        match value {
+            Some(value) => self.set(key, value).await,
+            None => self.remove(key, Expect::Anything).await,
+        }
+    }
+
+    async fn swap(&self, key: &Key, value: String, index: Option<u64>) -> WriteResult {
+        let expect = index.map_or(Expect::Absent, Expect::Index);
+        self.write(key, Write::set(value).expecting(expect)).await
+    }
+
     async fn write(&self, key: &Key, write: Write) -> WriteResult {
         let value = write.value.clone();
         let answer = self.put(key, write).await?;
@@ -494,6 +492,14 @@ impl RegistryClient {
             self.record_write(key, None, &answer);
         }
         Ok(())
+    }
+
+    /// Removes a key, unless another value has replaced this one.
+    async fn remove_own(&self, key: &Key, value: String) -> WriteResult {
+        match self.remove(key, Expect::Value(value)).await {
+            Err(failure) if failure.is(Code::TestFailed) => Ok(()),
+            removed => removed,
+        }
     }
 
     fn record_write(&self, key: &Key, value: Option<&str>, answer: &KeysResponse) {

@@ -36,11 +36,9 @@ impl Grants {
         is_settled: bool,
     ) -> WriteResult {
         let (keys, folder) = (registry.keys(), registry.paths().grants());
-        let mut written = if let Some(written) = self.written.take() {
-            written
-        } else {
-            let found = document::list(&*keys, &folder).await?.into_iter();
-            MachineKeys::of(found.map(|(id, node)| (id, node.value.unwrap_or_default())))
+        let mut written = match self.written.take() {
+            Some(written) => written,
+            None => MachineKeys::of(registry.texts(&folder).await?),
         };
         let changes = view.read(|cluster| {
             let is_kept = |id: &str| {

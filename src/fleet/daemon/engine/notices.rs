@@ -43,11 +43,9 @@ impl Notices {
         let Some((revision, wanted)) = view.read(changed) else { return Ok(()) };
         let keys = registry.keys();
         // After a failure, the next round reads them again.
-        let mut written = if let Some(written) = self.written.take() {
-            written
-        } else {
-            let found = document::list(&*keys, folder).await?.into_iter();
-            found.map(|(name, node)| (name, node.value.unwrap_or_default())).collect()
+        let mut written = match self.written.take() {
+            Some(written) => written,
+            None => registry.texts(folder).await?,
         };
         let names = written.keys().chain(wanted.keys());
         let names: BTreeSet<_> =
