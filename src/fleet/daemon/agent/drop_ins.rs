@@ -13,6 +13,7 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 use crate::daemon::job::Unit;
+use base::disk::{Files, remove_if_present};
 use base::durable_file::{self, Attributes, WriteError};
 use fleet_api::data::folder::DataFolder;
 use fleet_api::wire::image;
@@ -54,7 +55,8 @@ impl DropIns {
             }
             match text {
                 Some(text) => durable_file::replace(&path, text.as_bytes(), Attributes::default())?,
-                None => remove(&path).map_err(|source| WriteError { path, source })?,
+                None => remove_if_present(&Files, &path)
+                    .map_err(|source| WriteError { path, source })?,
             }
             has_changed = true;
         }
@@ -101,7 +103,7 @@ impl DropIns {
         let folder = self.folder(unit);
         let others = [self.output_file(unit), bridge_file(&self.run, unit)];
         let own = [IMAGE, NETWORK, DATA].map(|name| folder.join(name));
-        own.iter().chain(&others).try_for_each(|file| remove(file))?;
+        own.iter().chain(&others).try_for_each(|file| remove_if_present(&Files, file))?;
         // The directory stays if it has drop-ins of others.
         std::fs::remove_dir(folder).ok();
         Ok(())
@@ -124,11 +126,4 @@ impl DropIns {
 /// Returns the file below `/run` that tells an isolated unit its bridge.
 pub fn bridge_file(run: &Path, unit: &str) -> PathBuf {
     run.join("fleet/bridges").join(unit)
-}
-
-fn remove(file: &Path) -> io::Result<()> {
-    match std::fs::remove_file(file) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
 }

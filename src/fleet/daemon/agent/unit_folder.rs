@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use base::disk::{Files, remove_if_present};
 use base::durable_file::{self, Attributes, WriteError};
 use base::text;
 use fleet_api::wire::unit_file::UNIT_FILE_BYTES_MAX;
@@ -34,10 +35,7 @@ impl UnitFolder {
 
     /// Removes a unit file, if it exists.
     pub fn remove(&self, unit: &UnitName) -> io::Result<()> {
-        match std::fs::remove_file(self.file(unit)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
-        }
+        remove_if_present(&Files, &self.file(unit))
     }
 
     /// Returns all units with a file. Other files are logged and ignored.
