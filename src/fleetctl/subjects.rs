@@ -319,9 +319,7 @@ impl Session {
             return Ok(());
         }
 
-        let is_down =
-            |state: &UnitState| ["inactive", "failed"].contains(&&*state.systemd_active_state);
-        let are_down = |states: &Vec<_>| states.iter().all(is_down);
+        let are_down = |states: &Vec<_>| states.iter().all(UnitState::is_stopped);
         let look = || self.client.states(StateFilter::Unit(name));
         let states = wait::until(Duration::from_secs(*patience), look, are_down).await;
         if !are_down(

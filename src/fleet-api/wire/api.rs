@@ -136,6 +136,13 @@ impl Unit {
     }
 }
 
+impl UnitState {
+    /// Returns `true` if the unit is inactive or has failed.
+    pub fn is_stopped(&self) -> bool {
+        matches!(&*self.systemd_active_state, "inactive" | "failed")
+    }
+}
+
 impl Machine {
     /// Returns its hostname, or else its address.
     pub fn name(&self) -> &str {

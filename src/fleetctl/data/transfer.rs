@@ -147,9 +147,7 @@ impl Session {
     }
 
     async fn wait_until_stopped(&mut self, units: &[String]) -> CommandResult {
-        let is_stopped = |state: &UnitState| {
-            matches!(&*state.systemd_active_state, "inactive" | "failed") && state.health.is_none()
-        };
+        let is_stopped = |state: &UnitState| state.is_stopped() && state.health.is_none();
         let are_stopped = |states: &Vec<_>| states.iter().all(is_stopped);
 
         for name in units {
