@@ -30,14 +30,17 @@ impl Session {
         self.services_named(typed).await
     }
 
+    /// Returns the service with this name, unless a unit has that name too.
+    pub(crate) async fn service_meant(&mut self, typed: &str) -> CommandResult<Option<Service>> {
+        if self.unit(typed).await?.is_some() {
+            return Ok(None);
+        }
+        Ok(self.client.service(typed).await.ok().flatten())
+    }
+
     /// Returns the name of the unit file that an argument means.
     pub(crate) async fn file_meant(&mut self, typed: &str) -> CommandResult<String> {
-        if self.unit(typed).await?.is_none()
-            && let Ok(Some(service)) = self.client.service(typed).await
-        {
-            return Ok(service.name);
-        }
-        Ok(mangle(typed))
+        Ok(self.service_meant(typed).await?.map_or_else(|| mangle(typed), |service| service.name))
     }
 
     /// Runs `why` for a unit, or for each instance of a service or a stack.

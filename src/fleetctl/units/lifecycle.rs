@@ -304,9 +304,7 @@ impl Session {
             JobState::Loaded | JobState::Launched => ("stop", "stopped"),
         };
         for typed in units {
-            if self.unit(typed).await?.is_none()
-                && let Ok(Some(service)) = self.client.service(typed).await
-            {
+            if let Some(service) = self.service_meant(typed).await? {
                 return Err(self.refuse(format_args!(
                     "Unable to {verb} {}, which is a deployed service\nhint: `fleetctl scale {typed} 0` stops its instances",
                     service.name
