@@ -420,28 +420,14 @@ mod tests {
     fn operation(typed: &str) -> String {
         match parsed(typed, &[]).unwrap() {
             Invocation::Operation(_, operation) => format!("{operation:?}"),
-            other @ (Invocation::Usage
-            | Invocation::Version
-            | Invocation::Verify
-            | Invocation::Secret(..)
-            | Invocation::Translate(_)
-            | Invocation::Forward(_)) => {
-                format!("{other:?}")
-            }
+            other => format!("{other:?}"),
         }
     }
 
     fn settings(typed: &str, environment: &[(&str, &str)]) -> Settings {
         match parsed(typed, environment).unwrap() {
             Invocation::Operation(settings, _) => *settings,
-            other @ (Invocation::Usage
-            | Invocation::Version
-            | Invocation::Verify
-            | Invocation::Secret(..)
-            | Invocation::Translate(_)
-            | Invocation::Forward(_)) => {
-                panic!("{other:?}")
-            }
+            other => panic!("{other:?}"),
         }
     }
 

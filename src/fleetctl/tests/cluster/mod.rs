@@ -228,9 +228,7 @@ impl Node {
 
     /// Writes a unit file for `fleetctl`, and returns its path.
     fn file(&self, name: &str, text: &str) -> String {
-        let path = self.folder.path().join(name);
-        std::fs::write(&path, text).unwrap();
-        path.display().to_string()
+        crate::tests::write(self.folder.path(), name, text)
     }
 
     async fn get<T: serde::de::DeserializeOwned>(&self, path: &str) -> T {
