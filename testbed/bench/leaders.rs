@@ -38,7 +38,6 @@ const PUTS: Op = Op::Put { keys: 10_000 };
 /// Duration of a measurement with [`CLIENTS`].
 const MEASURED: Duration = Duration::from_secs(5);
 
-/// Names of the rows.
 const ROWS: [&str; 5] = ["killed", "killed-load", "frozen", "moved", "away"];
 
 /// Rows, repetitions and amount of data.

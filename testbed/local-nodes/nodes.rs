@@ -48,7 +48,6 @@ impl Nodes {
         ClusterView::Local(&self.layout)
     }
 
-    /// Executes a command.
     pub fn execute(&mut self, command: PowerCommand) -> Result<(), LabError> {
         match command {
             PowerCommand::Halt(number) => self.halt(number),
@@ -67,7 +66,6 @@ impl Nodes {
         }
     }
 
-    /// Powers on a node.
     pub fn power_on(&mut self, number: u8) -> Result<(), LabError> {
         if self.running.get(&self.check_number(number)?).is_some_and(Node::runs) {
             return Err(LabError::Missing(format!("node{number} is on already")));

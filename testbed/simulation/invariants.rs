@@ -37,7 +37,6 @@ struct MemberState {
 #[derive(Debug, Clone, Copy)]
 struct NewestCommitted {
     index: u64,
-    /// Term of the entry.
     term: u64,
     /// Term in which a member reported the commit. Leaders of later terms must have the entry.
     known_in: u64,

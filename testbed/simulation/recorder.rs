@@ -37,9 +37,7 @@ pub struct Content {
     pub now_us: u128,
     /// Lines of the trace, if the recorder keeps them.
     pub lines: Vec<String>,
-    /// Calls of v2 clients.
     pub v2_calls: Vec<V2Call>,
-    /// Calls of v3 clients.
     pub v3_calls: Vec<V3Call>,
     /// Watches of v3 clients.
     pub watches: Vec<WatchHistory>,

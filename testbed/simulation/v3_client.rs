@@ -66,7 +66,6 @@ pub struct V3Client {
 }
 
 impl V3Client {
-    /// Creates a client.
     pub fn new(context: ClientContext) -> Self {
         Self {
             members: stores(&context.urls),

@@ -27,7 +27,6 @@ const ANSWER: Duration = Duration::from_secs(30);
 pub enum Kind {
     /// Virtual machines.
     Vms,
-    /// Container nodes.
     Containers,
 }
 

@@ -22,7 +22,6 @@ pub struct Discovery {
 }
 
 impl Discovery {
-    /// Starts the service.
     pub fn start(lab: &Lab) -> Result<Self, LabError> {
         let data = lab.folder("discovery")?;
         let running = Program::new(crate::binary())

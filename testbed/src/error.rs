@@ -17,23 +17,17 @@ pub enum LabError {
     File {
         /// Verb of the operation, such as `read`.
         operation: &'static str,
-        /// Path of the file.
         path: PathBuf,
         source: io::Error,
     },
     /// A program of the host is missing or may not run.
     #[error("cannot start `{command}`; `cargo xtask up` installs what the lab needs")]
-    Start {
-        /// Command line.
-        command: String,
-        source: io::Error,
-    },
+    Start { command: String, source: io::Error },
     #[error("cannot listen on {address}")]
     Listen { address: SocketAddrV4, source: io::Error },
     /// A program ended with a failure.
     #[error("`{command}` failed ({status}): {output}")]
     Failed {
-        /// Command line.
         command: String,
         status: ExitStatus,
         /// Last lines of its output.
@@ -42,9 +36,7 @@ pub enum LabError {
     /// A program exceeded its timeout.
     #[error("`{command}` did not end within {limit:?}: {output}")]
     Late {
-        /// Command line.
         command: String,
-        /// Timeout.
         limit: Duration,
         /// Last lines of its output.
         output: String,

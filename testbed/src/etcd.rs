@@ -93,7 +93,6 @@ impl TestEnv {
 /// Member of a store: its settings, and its process while it runs.
 #[derive(Debug)]
 pub struct Member {
-    /// Name of the member.
     pub name: String,
     /// Address for clients.
     pub client: SocketAddrV4,

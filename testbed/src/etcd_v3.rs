@@ -22,10 +22,8 @@ use crate::etcd::ANSWER;
 /// Clients of all services of one member.
 #[derive(Debug, Clone)]
 pub struct Client {
-    /// Keys.
     pub kv: KvClient<Channel>,
     pub lease: LeaseClient<Channel>,
-    /// Watches.
     pub watch: WatchClient<Channel>,
     /// Members of the cluster.
     pub cluster: ClusterClient<Channel>,
@@ -131,7 +129,6 @@ pub struct WatchStream {
 }
 
 impl WatchStream {
-    /// Sends a request.
     pub async fn ask(&self, request: RequestUnion) {
         // If the stream has ended, the next response has the reason.
         self.requests.send(pb::WatchRequest { request_union: Some(request) }).await.ok();

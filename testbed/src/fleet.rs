@@ -14,10 +14,8 @@ pub const PREFIX: &str = "/_coreos.com/fleet";
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct FleetMachine {
-    /// Machine id.
     #[serde(rename = "ID")]
     pub id: String,
-    /// Public address.
     #[serde(rename = "PublicIP")]
     pub public_ip: String,
     /// Metadata that its operator set.
@@ -42,7 +40,6 @@ pub struct UnitState {
 /// Unit submitted to fleet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unit {
-    /// Name of the unit.
     pub name: String,
     /// Target state: `inactive`, `loaded` or `launched`.
     pub target_state: String,

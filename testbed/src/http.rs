@@ -18,7 +18,6 @@ const RESPONSE_BYTES_MAX: u64 = 64 << 20;
 /// Response of a server.
 #[derive(Debug, Clone)]
 pub struct HttpResponse {
-    /// Status code.
     pub status: u16,
     /// Status line and headers, unparsed.
     pub head: String,

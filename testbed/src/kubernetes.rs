@@ -46,9 +46,7 @@ const IN_CONTAINER: &str = "  units:
 /// Extension that `cargo xtask extension kubernetes` has built.
 #[derive(Debug, Clone)]
 pub struct Extension {
-    /// Its file.
     pub path: PathBuf,
-    /// Its checksum.
     pub sha256: String,
 }
 

@@ -16,7 +16,6 @@ pub trait Machine: fmt::Debug + Send {
     /// Number, which determines the addresses.
     fn number(&self) -> u8;
 
-    /// Powers on the machine.
     fn power_on(&mut self) -> Result<(), LabError>;
 
     /// Cuts the power.
@@ -44,7 +43,6 @@ pub trait Machine: fmt::Debug + Send {
         None
     }
 
-    /// IP address.
     fn address(&self) -> Ipv4Addr {
         crate::net::Net::address(self.number())
     }

@@ -20,7 +20,6 @@ use crate::error::{LabError, chain};
 use crate::etcd::Member;
 use crate::etcd_v3::{Client, end_of};
 
-/// Number of clients.
 const CLIENTS: u64 = 4;
 /// Timeout for one write before a client goes on.
 const WRITE: Duration = Duration::from_millis(800);

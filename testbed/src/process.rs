@@ -227,7 +227,6 @@ impl RunningProgram {
         self.signal(Signal::TERM)
     }
 
-    /// Sends a signal.
     pub fn signal(&self, signal: Signal) -> io::Result<()> {
         Ok(rustix::process::kill_process(Pid::from_child(&self.child), signal)?)
     }

@@ -15,7 +15,6 @@ use crate::net::Net;
 use crate::process::{Program, RunningProgram};
 use crate::wait;
 
-/// Name of the image.
 pub const IMAGE: &str = "coreos/example";
 
 /// The user `ann` with the password `pw`.

@@ -21,11 +21,8 @@ pub const CLIENTS: u16 = 2379;
 pub struct Member {
     /// Id, in hexadecimal.
     pub id: String,
-    /// Name of the member.
     pub name: String,
-    /// URLs for its peers.
     pub peer_urls: Vec<String>,
-    /// URLs for clients.
     pub client_urls: Vec<String>,
 }
 
@@ -115,7 +112,6 @@ impl<'a> Store<'a> {
         json["node"]["value"].as_str().map(str::to_owned).ok_or_else(|| response.unexpected())
     }
 
-    /// Sets a key.
     pub fn set(&self, key: &str, value: &str) -> Result<(), LabError> {
         let path = format!("/v2/keys{key}");
         let form = format!("value={}", escaped(value));

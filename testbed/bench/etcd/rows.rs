@@ -18,7 +18,6 @@ pub(super) enum Metric {
     Cpu,
     /// CPU time of the clients for each operation, which no server can reduce.
     Client,
-    /// Median latency.
     Median,
     /// 99th percentile of latency.
     P99,
@@ -69,10 +68,7 @@ impl Metric {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Op {
     /// Put, over `keys` keys at most.
-    Put {
-        /// Number of keys.
-        keys: u64,
-    },
+    Put { keys: u64 },
     /// Linearizable read of one key.
     Get,
     /// Linearizable read of [`LISTED`] keys.
@@ -112,7 +108,6 @@ pub(super) enum Work {
 /// Target of a metric, as the ratio of our value to the better peer's.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Bar {
-    /// Metric of the target.
     pub(super) metric: Metric,
     /// Required ratio.
     pub(super) must: f64,
@@ -127,7 +122,6 @@ pub(super) struct Row {
     pub(super) name: &'static str,
     /// Description in the table.
     pub(super) about: &'static str,
-    /// Workload.
     pub(super) work: Work,
     /// Targets.
     pub(super) bars: &'static [Bar],
@@ -154,7 +148,6 @@ const fn row(name: &'static str, about: &'static str, work: Work, bars: &'static
 /// Metrics that every load shows without a target.
 const LOAD: &[Metric] = &[Metric::Client, Metric::Median, Metric::P99];
 
-/// All rows.
 pub(super) const ROWS: &[Row] = &[
     Row {
         of_limit: Some(0.5),

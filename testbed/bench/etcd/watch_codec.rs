@@ -10,7 +10,6 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 /// Summary of a watch response.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct WatchSummary {
-    /// Id of the watch.
     pub(super) watch: i64,
     /// `true` if the watch was created.
     pub(super) created: bool,
@@ -25,7 +24,6 @@ pub(super) struct WatchSummary {
 /// Expected content of each event.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ExpectedPut {
-    /// Prefix of the key.
     pub(super) prefix: &'static [u8],
     /// Length of the value in bytes.
     pub(super) value_bytes: usize,

@@ -16,7 +16,6 @@ use testbed::process::Lifetime;
 use crate::figures::Figures;
 use crate::measure_rows;
 
-/// Names of the rows.
 const ROWS: [&str; 7] = ["nodes", "start", "list", "deploy", "large", "outage", "crash"];
 /// The default of `agent_ttl`.
 const TTL: Duration = Duration::from_secs(30);

@@ -50,7 +50,6 @@ const LOOK: Duration = Duration::from_millis(20);
 /// Password of the only user.
 const PASSWORD: &str = "bench";
 
-/// Names of the rows.
 const ROWS: [&str; 6] = ["tls", "connections", "users", "workers", "snapshot", "restore"];
 
 /// Rows, repetitions and amount of data.

@@ -138,7 +138,6 @@ impl Setup {
 pub struct Outcome {
     /// Hash of the trace.
     pub hash: u64,
-    /// Number of steps.
     pub steps: u64,
     /// Calls of v2 clients.
     pub calls: usize,

@@ -6,9 +6,7 @@ use serde_json::Value;
 use crate::differential::v2::waits;
 use crate::differential::{ApiRequest, ApiResponse, each_field};
 
-/// Accepted difference.
 struct AcceptedDifference {
-    /// Reason for the difference.
     #[expect(dead_code, reason = "documents the entry")]
     why: &'static str,
     /// Returns `true` for the requests that it concerns.

@@ -46,10 +46,8 @@ pub enum Api {
 }
 
 impl Api {
-    /// All of them.
     pub const ALL: [Self; 3] = [Self::V2, Self::V3, Self::Users];
 
-    /// Returns the name.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -71,7 +69,6 @@ impl Api {
 /// HTTP request of either API. For a gRPC call, the path is the method and the body has its fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ApiRequest {
-    /// HTTP method.
     pub method: &'static str,
     /// Path and query.
     pub path: String,
@@ -82,7 +79,6 @@ pub struct ApiRequest {
 /// Compared parts of a response.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ApiResponse {
-    /// Status code.
     pub status: u16,
     /// Compared headers; empty if only their presence counts.
     pub headers: BTreeMap<String, String>,

@@ -21,7 +21,6 @@ const ANSWER_BYTES_MAX: u64 = 1 << 20;
 /// Initial flow-control window of HTTP/2, in bytes.
 const WINDOW_BYTES: u32 = (1 << 16) - 1;
 
-/// New HTTP/2 connection.
 type NewConnection = (SendRequest<Bytes>, Connection<TcpStream, Bytes>);
 
 /// Connects within [`ANSWER`].

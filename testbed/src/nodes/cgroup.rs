@@ -61,7 +61,6 @@ impl Cgroup {
         .ok();
     }
 
-    /// Removes the cgroup.
     pub(super) fn remove(&self) {
         self.folders.iter().for_each(|folder| remove_tree(folder));
     }

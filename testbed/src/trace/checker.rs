@@ -42,7 +42,6 @@ impl fmt::Display for AcknowledgedWrite {
 pub struct ReadResponse {
     /// Revision that was known before the read began.
     pub floor: i64,
-    /// Revision of the response.
     pub revision: i64,
     /// Content of the response.
     pub found: ReadContent,

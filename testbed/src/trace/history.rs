@@ -29,7 +29,6 @@ pub struct Version {
     pub version: i64,
     /// Lease of the key, or 0.
     pub lease: i64,
-    /// Value of the key.
     pub value: Value,
 }
 
@@ -64,7 +63,6 @@ impl History {
         history
     }
 
-    /// Adds an event.
     pub fn add(&mut self, event: Event) {
         let versions = self.keys.entry(event.key.clone()).or_default();
         versions.insert(event.revision, event.now.clone());

@@ -36,7 +36,6 @@ pub enum RequestKind {
     Grant,
     /// Transaction in which compactors compete.
     Agree,
-    /// Compaction.
     Compact,
     /// Progress request of a stream, until its response.
     Progress,

@@ -39,7 +39,6 @@ pub enum ToleratedFaults {
 pub struct Plan {
     /// Client addresses of the members.
     pub members: Vec<SocketAddrV4>,
-    /// Seed of the workload.
     pub seed: u64,
     /// Requests per second.
     pub rate: u32,
@@ -47,7 +46,6 @@ pub struct Plan {
     pub time: Duration,
     /// Interval between compactions.
     pub compact_every: Duration,
-    /// Faults that are tolerated.
     pub tolerated: ToleratedFaults,
 }
 

@@ -8,113 +8,62 @@ pub enum Violation {
     #[error("{watch} did not receive revision {revision} before {then}: an event is lost")]
     Lost {
         watch: String,
-        /// Revision of the event.
         revision: i64,
         /// Later revision that the watch has reached.
         then: i64,
     },
     #[error("{watch} received revision {revision} twice")]
-    Duplicate {
-        watch: String,
-        /// Revision of the event.
-        revision: i64,
-    },
+    Duplicate { watch: String, revision: i64 },
     /// A watch received an event after a later one.
     #[error("{watch} received revision {revision} after {after}")]
     OutOfOrder {
         watch: String,
-        /// Revision of the event.
         revision: i64,
         /// Revision of the previous event.
         after: i64,
     },
     /// A bookmark arrived before an event that it covers.
     #[error("{watch} received a bookmark at {bookmark} before revision {revision}")]
-    BookmarkAhead {
-        watch: String,
-        /// Revision of the bookmark.
-        bookmark: i64,
-        /// Revision of the event.
-        revision: i64,
-    },
+    BookmarkAhead { watch: String, bookmark: i64, revision: i64 },
     #[error("{watch} received a bookmark at {bookmark} after revision {after}")]
     BookmarkBack {
         watch: String,
-        /// Revision of the bookmark.
         bookmark: i64,
         /// Position of the watch.
         after: i64,
     },
     /// An event has a key outside the watched range.
     #[error("{watch} received `{key}`, which it does not watch")]
-    UnwatchedKey {
-        watch: String,
-        /// Key of the event.
-        key: String,
-    },
+    UnwatchedKey { watch: String, key: String },
     /// The previous version in an event is not the last one that the watch received.
     #[error("{watch}: the previous version in {event:?} is not {was:?}")]
     WrongPrevious {
         watch: String,
-        /// Event that the watch received.
         event: Box<Event>,
         /// Last version that the watch received.
         was: Box<Option<Version>>,
     },
     /// The revisions or the version in an event do not follow from the previous ones.
     #[error("{watch}: wrong revisions or version in {event:?}")]
-    WrongVersion {
-        watch: String,
-        /// Event that the watch received.
-        event: Box<Event>,
-    },
+    WrongVersion { watch: String, event: Box<Event> },
     /// Two watches received different events at one revision.
     #[error("{watch} received {event:?}, but another watch {other:?}")]
-    Differs {
-        watch: String,
-        /// Event that the watch received.
-        event: Box<Event>,
-        /// Event that the other watch received.
-        other: Box<Event>,
-    },
+    Differs { watch: String, event: Box<Event>, other: Box<Event> },
     /// An event differs from the acknowledged write at its revision.
     #[error("revision {revision} was acknowledged for {written}, but its event is {event:?}")]
-    DiffersFromWrite {
-        /// Revision of the event or write.
-        revision: i64,
-        /// Acknowledged write.
-        written: String,
-        /// Event that watches received.
-        event: Box<Event>,
-    },
+    DiffersFromWrite { revision: i64, written: String, event: Box<Event> },
     /// Two acknowledged writes have the same revision.
     #[error("revision {revision} was acknowledged for {written} and for {other}")]
-    SameRevision {
-        /// Revision of the event or write.
-        revision: i64,
-        /// Acknowledged write.
-        written: String,
-        /// Other acknowledged write.
-        other: String,
-    },
+    SameRevision { revision: i64, written: String, other: String },
     /// A linearizable read is older than a revision that was known before it began.
     #[error("a read of {what} has revision {revision}, but {floor} was known before it began")]
-    Stale {
-        /// Description of the read.
-        what: String,
-        /// Revision of the response.
-        revision: i64,
-        /// Known revision.
-        floor: i64,
-    },
+    Stale { what: String, revision: i64, floor: i64 },
     /// A read differs from the events that watches received.
     #[error(
         "a read of {what} at revision {revision} returned {found}, but watches received {expected}"
     )]
     WrongRead {
-        /// Description of the read.
         what: String,
-        /// Revision of the response.
         revision: i64,
         /// Content of the response.
         found: String,
@@ -126,21 +75,14 @@ pub enum Violation {
         "a change of `{key}` at {base} failed at revision {revision}, where it has that revision"
     )]
     NoConflict {
-        /// Key of the change.
         key: String,
         /// Expected revision.
         base: i64,
-        /// Revision of the response.
         revision: i64,
     },
     /// A page of a listing is inconsistent with itself or the previous one.
     #[error("a page of {prefix}: {why}")]
-    WrongPage {
-        /// Prefix of the listing.
-        prefix: String,
-        /// Description of the inconsistency.
-        why: String,
-    },
+    WrongPage { prefix: String, why: String },
     #[error("two compactors won the round after version {version}")]
     TwoCompactors {
         /// Version that both compared with.
@@ -157,18 +99,12 @@ pub enum Violation {
     },
     /// A read could not be checked, because no watch reached its revision.
     #[error("no watch reached revision {revision}, at which {what} was read")]
-    Unchecked {
-        /// Description of the read.
-        what: String,
-        /// Revision of the response.
-        revision: i64,
-    },
+    Unchecked { what: String, revision: i64 },
     /// A watch was closed without a request of the client.
     #[error("{watch} ended: {why}")]
     Ended { watch: String, why: String },
     #[error("{what} failed: {why}")]
     Refused {
-        /// Description of the request.
         what: String,
         /// Error of the response.
         why: String,

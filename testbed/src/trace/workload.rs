@@ -105,7 +105,6 @@ pub enum GeneratedRequest {
 /// Compare-and-swap of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
-    /// Resource of the key.
     pub resource: ResourceId,
     /// Key to change.
     pub key: String,
@@ -170,7 +169,6 @@ impl Workload {
         self.lease_keys_left = lease.map_or(0, |_| KEYS_OF_A_LEASE);
     }
 
-    /// Returns the next request.
     pub fn next_request(&mut self) -> GeneratedRequest {
         let mut drawn = self.random.below(MIX.iter().map(|(weight, _)| weight).sum());
         let chosen = MIX.iter().find(|(weight, _)| {

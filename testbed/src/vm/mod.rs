@@ -59,7 +59,6 @@ pub struct Spec {
     pub memory: u32,
     /// CPUs: two for a single machine, one if several machines share the host.
     pub processors: u8,
-    /// Boot method.
     pub boot: Boot,
     /// Firmware. A kernel that QEMU loads always has a BIOS.
     pub firmware: Firmware,

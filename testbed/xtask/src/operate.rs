@@ -10,7 +10,6 @@ use crate::build::{self, Build};
 use crate::pages::{Block, blocks};
 use crate::run::{Failure, Invocation, root, say};
 
-/// Directory of the pages.
 const PAGES: &str = "docs";
 /// Its parts with commands.
 const PARTS: [&str; 2] = ["operate", "etcd"];

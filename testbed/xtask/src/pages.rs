@@ -25,7 +25,6 @@ pub(crate) struct Block {
     pub(crate) line: usize,
     /// Word after `sh`; empty for a block that runs on this machine.
     pub(crate) place: String,
-    /// Commands.
     pub(crate) script: String,
     /// Expected output, if the page has one.
     pub(crate) says: Option<String>,

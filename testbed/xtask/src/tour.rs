@@ -8,7 +8,6 @@ use crate::packages::{self, Need};
 use crate::pages::{Block, blocks};
 use crate::run::{Failure, Invocation, root, say};
 
-/// Path of the page.
 const PAGE: &str = "docs/tour.md";
 /// Timeout for a block in seconds. The longest one builds the programs.
 const BLOCK_SECONDS: &str = "600";
