@@ -418,17 +418,15 @@ mod tests {
     }
 
     fn operation(typed: &str) -> String {
-        match parsed(typed, &[]).unwrap() {
-            Invocation::Operation(_, operation) => format!("{operation:?}"),
-            other => format!("{other:?}"),
-        }
+        let found = parsed(typed, &[]).unwrap();
+        let Invocation::Operation(_, operation) = found else { return format!("{found:?}") };
+        format!("{operation:?}")
     }
 
     fn settings(typed: &str, environment: &[(&str, &str)]) -> Settings {
-        match parsed(typed, environment).unwrap() {
-            Invocation::Operation(settings, _) => *settings,
-            other => panic!("{other:?}"),
-        }
+        let found = parsed(typed, environment).unwrap();
+        let Invocation::Operation(settings, _) = found else { panic!("{found:?}") };
+        *settings
     }
 
     #[test]
