@@ -83,7 +83,7 @@ impl Promise {
             }
             Self::Network => ("network", "Containers reach those of the other machines"),
             Self::Isolation => {
-                ("isolation", "No isolated container reaches what is closed to strangers")
+                ("isolation", "No isolated container reaches what is closed to external clients")
             }
             Self::Kubernetes => ("kubernetes", "The apiservers and the nodes are ready"),
             Self::Https => ("https", "Each balancer completes a TLS handshake for each name"),
