@@ -252,8 +252,8 @@ mod tests {
 
     use super::*;
     use crate::consensus::frames::{IDLE_MAX, receive, receive_hello, send};
-    use crate::consensus::messages::{Appended, Welcome};
-    use crate::consensus::transport::tests::transport_and_peer;
+    use crate::consensus::messages::Appended;
+    use crate::consensus::transport::tests::{transport_and_peer, welcome};
     use crate::consensus::types::Entry;
     use base::net::{Address, MemoryNet, Net as _};
 
@@ -270,7 +270,7 @@ mod tests {
             io.read_exact(&mut [0; 4]).await.unwrap();
             receive_hello(&mut *io).await.unwrap();
             sleep(delay).await;
-            send(&mut *io, &Welcome::Ok).await.unwrap();
+            welcome(&mut *io, 3).await;
             while let Ok(request) = receive(&mut *io, IDLE_MAX).await {
                 let reply = if let Request::Vote(request) = request {
                     Reply::Vote(VoteResponse::new(request.vote, None, true))

@@ -394,9 +394,13 @@ pub(super) mod tests {
         let (mut io, _) = incoming.accept().await.unwrap();
         io.read_exact(&mut [0; MAGIC.len()]).await.unwrap();
         receive_hello(&mut *io).await.unwrap();
-        let reported = MemberVersions { member, versions: Versions::OWN, cluster_version: 1 };
-        send(&mut *io, &(Welcome::Ok, reported)).await.unwrap();
+        welcome(&mut *io, member).await;
         io
+    }
+
+    pub(crate) async fn welcome(io: &mut dyn Io, member: u64) {
+        let reported = MemberVersions { member, versions: Versions::OWN, cluster_version: 1 };
+        send(io, &(Welcome::Ok, reported)).await.unwrap();
     }
 
     /// Calls a member that sends `Working` a number of times, and then answers or stays silent.
