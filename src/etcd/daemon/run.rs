@@ -271,7 +271,9 @@ pub async fn run(
         // The check of the boot passes the status on to the old system.
         let report =
             |old: &SkippedRelease| (context.notify)(Notification::Status(&old.to_string()));
-        skipped_release::refuse(&http, &peers).await.inspect_err(report)?;
+        let checked = stop.run_until_cancelled(skipped_release::refuse(&http, &peers)).await;
+        let Some(checked) = checked else { return Ok(()) };
+        checked.inspect_err(report)?;
     }
 
     if config.heals {

@@ -18,10 +18,13 @@ use crate::proxy::peer_urls_file::PeerUrlsFile;
 use base::disk::Disk;
 use base::http::client::{HttpClient, Request};
 use base::url::Url;
+use base::wait;
 use rpc::wire::calls::CallRoute;
 
 /// Timeout for one request. A member that does not answer counts as new enough.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time for any member to answer. etcd may start before the network is up.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the member {member} runs 0.2.0 or earlier; update all machines to 0.3.0 first")]
@@ -29,23 +32,32 @@ pub struct SkippedRelease {
     member: String,
 }
 
-/// Returns the peer URLs in the data directory of a member or a proxy. It writes nothing.
+/// Returns the peer URLs of the others in the data directory of a member or a proxy. It writes nothing.
 pub(super) fn known_peers(disk: &Arc<dyn Disk>, config: &Config) -> Vec<String> {
     // Files that cannot be read are reported by the start that follows.
     let identity = Identity::read(&**disk, &config.data_dir).ok().flatten();
-    let first = identity.into_iter().flat_map(|identity| identity.members);
+    let first = identity.into_iter().flat_map(|Identity { member, members, .. }| {
+        members.into_iter().filter(move |(id, _)| *id != member)
+    });
 
     let files = [PeerUrlsFile::new, PeerUrlsFile::of_healing];
     let saved = files.map(|file| file(disk.clone(), &config.data_dir).read().ok().flatten());
 
     let urls =
         first.flat_map(|(_, peer)| peer.peer_urls).chain(saved.into_iter().flatten().flatten());
-    urls.collect::<BTreeSet<_>>().into_iter().collect()
+    urls.filter(|url| !config.advertise_peer.contains(url))
+        .collect::<BTreeSet<_>>()
+        .into_iter()
+        .collect()
 }
 
 /// Fails if the cluster at these peer URLs has a member before 0.3.0.
 pub(super) async fn refuse(http: &HttpClient, peer_urls: &[String]) -> Result<(), SkippedRelease> {
-    let members = query_all(http, peer_urls).await.into_iter().flat_map(|cluster| cluster.members);
+    let ask = || async { Ok::<_, !>(query_all(http, peer_urls).await) };
+    let Ok(answers) =
+        wait::until(ANSWER_TIMEOUT, ask, |all| !all.is_empty() || peer_urls.is_empty()).await;
+
+    let members = answers.into_iter().flat_map(|cluster| cluster.members);
     let ports: BTreeSet<_> = members
         .flat_map(|member| {
             member.client_urls.into_iter().map(move |url| (member.name.clone(), url))
@@ -89,7 +101,7 @@ mod tests {
     const STOCK: &str =
         "# TYPE etcd_server_version gauge\netcd_server_version 1\ngo_goroutines 9\n";
 
-    /// Asks a cluster of a member that is down, and of one with these answers.
+    /// Asks a cluster of a member that is down, and of one that gives these answers after some seconds.
     async fn verdict(call: StatusCode, metrics: &'static str) -> Result<(), SkippedRelease> {
         let members = r#"[
             {"id": "1", "name": "down", "peerURLs": [], "clientURLs": ["http://127.0.0.1:1"]},
@@ -100,11 +112,15 @@ mod tests {
             .fallback(async move || call);
 
         let (net, tasks) = (MemoryNet::default(), Tasks::default());
-        let incoming = net.bind(&Address::Tcp(([127, 0, 0, 1], 2).into())).await.unwrap();
-        listen::serve(incoming, router, &tasks);
+        let member = async {
+            tokio::time::sleep(ANSWER_TIMEOUT / 2).await;
+            let incoming = net.bind(&Address::Tcp(([127, 0, 0, 1], 2).into())).await.unwrap();
+            listen::serve(incoming, router, &tasks);
+        };
 
+        let http = HttpClient::new(Arc::new(net.clone()));
         let peers = ["http://127.0.0.1:1", "http://127.0.0.1:2"].map(str::to_owned);
-        refuse(&HttpClient::new(Arc::new(net)), &peers).await
+        tokio::join!(member, refuse(&http, &peers)).1
     }
 
     #[tokio::test(start_paused = true)]
