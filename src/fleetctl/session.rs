@@ -6,14 +6,13 @@ use crate::columns::{Ids, machine_label};
 use crate::connect::Connections;
 use crate::shell::Shells;
 use base::cli::consent::Consent;
-use base::cli::output::Output;
+use base::cli::output::{Format, Listing, Output};
 use base::exit::{Exit, Hint, report, with_hint};
 use fleet_api::client::FleetClient;
 use fleet_api::wire::UnitFile;
 use fleet_api::wire::api::{Machine, Unit};
 use fleet_api::wire::names::mangle;
-use stacks::cluster::Vault;
-use stacks::cluster::{Cluster, by_id};
+use stacks::cluster::{Cluster, Vault, by_id};
 
 /// Result of a step. An error ends the process with this code.
 pub(crate) type CommandResult<T = ()> = Result<T, Exit>;
@@ -65,6 +64,15 @@ impl Session {
             self.machines = by_id(self.client.machines().await.unwrap_or_default());
         }
         self.machines.get(id).map(|machine| machine_label(id, &machine.primary_ip, Ids::Short))
+    }
+
+    pub(crate) fn print_table(&mut self, headers: &[&str], rows: &[Vec<String>]) {
+        self.output.listing(Format::Table, &Listing { headers, rows, cells: Clone::clone });
+    }
+
+    /// Prints JSON or YAML, for a listing whose table has other rows.
+    pub(crate) fn print_records(&mut self, format: Format, rows: &[impl serde::Serialize]) {
+        self.output.listing(format, &Listing { headers: &[], rows, cells: |_| Vec::new() });
     }
 
     /// Names the `losses`, and ends the command unless the owner agrees to them.

@@ -10,7 +10,7 @@ use crate::shell::terminal::Tty;
 use crate::targets::why_idle;
 use crate::units::remote::JournalOptions;
 use base::cli::consent::Consent;
-use base::cli::output::{Format, Listing};
+use base::cli::output::Format;
 use base::wait;
 use fleet_api::client::StateFilter;
 use fleet_api::wire::api::{Machine, UnitState};
@@ -386,9 +386,7 @@ impl Session {
                     .concat()
             };
             let rows: Vec<_> = all.iter().map(row).collect();
-            return self
-                .output
-                .listing(format, &Listing { headers: &HISTORY, rows: &rows, cells: Clone::clone });
+            return self.print_table(&HISTORY, &rows);
         }
         let row = |(service, version): (&Service, _)| {
             let mut row = serde_json::json!(version);
@@ -396,13 +394,12 @@ impl Session {
             row
         };
         let rows: Vec<_> = all.into_iter().map(row).collect();
-        self.output.listing(format, &Listing { headers: &[], rows: &rows, cells: |_| Vec::new() });
+        self.print_records(format, &rows);
     }
 
     async fn list_instances(&mut self, services: &[Service], format: Format) -> CommandResult {
         if format != Format::Table {
-            self.output
-                .listing(format, &Listing { headers: &[], rows: services, cells: |_| Vec::new() });
+            self.print_records(format, services);
             return Ok(());
         }
 
@@ -445,8 +442,7 @@ impl Session {
         }
 
         rows.sort_by_key(|row| row[0].split('@').next().map(str::to_owned));
-        let headers = &["NAME", "VERSION", "MACHINE", "IMAGE", "STATE"];
-        self.output.listing(format, &Listing { headers, rows: &rows, cells: Clone::clone });
+        self.print_table(&["NAME", "VERSION", "MACHINE", "IMAGE", "STATE"], &rows);
         Ok(())
     }
 }

@@ -12,7 +12,7 @@ use crate::data::restoring::RestoreRequest;
 use crate::session::{CommandResult, Session};
 use base::cli::consent::Consent;
 use base::cli::context::is_name;
-use base::cli::output::{Format, Listing, format_argument};
+use base::cli::output::{Format, format_argument};
 use base::clock::{Clock as _, SystemClock, Timestamp};
 use fleet_api::wire::backups::promise::{self, Facts};
 use fleet_api::wire::backups::{
@@ -272,13 +272,10 @@ impl Session {
                 ]
             };
             let rows: Vec<_> = catalog.points.iter().map(row).collect();
-            let headers = &["TIME", "CAUSE", "SIZE", "PAUSE", "PLACES"];
-            self.output.listing(format, &Listing { headers, rows: &rows, cells: Clone::clone });
+            self.print_table(&["TIME", "CAUSE", "SIZE", "PAUSE", "PLACES"], &rows);
         } else {
-            let listing = Listing { headers: &[], rows: &catalog.points, cells: |_| Vec::new() };
-            self.output.listing(format, &listing);
+            self.print_records(format, &catalog.points);
         }
-
         self.warn_of_backups(stack, &catalog).await
     }
 

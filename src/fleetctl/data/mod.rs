@@ -18,7 +18,7 @@ use crate::data::transfer::{Action, Destination, Transfer};
 use crate::session::{CommandResult, Session};
 use crate::units::remote::label;
 use base::cli::consent::Consent;
-use base::cli::output::{Format, Listing, format_argument};
+use base::cli::output::{Format, format_argument};
 use fleet_api::client::StateFilter;
 use fleet_api::wire::api::Machine;
 use fleet_api::wire::backups::Stranded;
@@ -196,19 +196,12 @@ impl Session {
         }
     }
 
-    fn list_data(
-        &mut self,
-        format: Format,
-        all: &[Data],
-        headers: &'static [&'static str],
-        rows: &[Vec<String>],
-    ) {
+    fn list_data(&mut self, format: Format, all: &[Data], headers: &[&str], rows: &[Vec<String>]) {
         if format != Format::Table {
-            let listing = Listing { headers: &[], rows: all, cells: |_| Vec::new() };
-            return self.output.listing(format, &listing);
+            return self.print_records(format, all);
         }
 
-        self.output.listing(format, &Listing { headers, rows, cells: Clone::clone });
+        self.print_table(headers, rows);
         for data in all.iter().filter(|data| !data.problem.is_empty() && !data.units.is_empty()) {
             self.output.complain(format_args!("WARNING: {}", data.problem));
         }

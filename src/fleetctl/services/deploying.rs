@@ -152,15 +152,9 @@ impl Session {
         if format == Format::Table {
             let rows: Vec<_> =
                 service.versions.iter().map(|it| history_cells(&service, it)).collect();
-            self.output.listing(
-                format,
-                &Listing { headers: &HISTORY[1..], rows: &rows, cells: Clone::clone },
-            );
+            self.print_table(&HISTORY[1..], &rows);
         } else {
-            self.output.listing(
-                format,
-                &Listing { headers: &[], rows: &service.versions, cells: |_| Vec::new() },
-            );
+            self.print_records(format, &service.versions);
         }
         Ok(())
     }

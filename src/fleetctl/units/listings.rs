@@ -1,12 +1,10 @@
 //! `list-machines`, `list-units` and `list-unit-files`.
 
-use std::collections::BTreeMap;
-
 use crate::arguments::ListOptions;
 use crate::columns::{CellContext, Columns, default_units, format_listing};
 use crate::session::{CommandResult, Session};
-use base::cli::output::{Format, Listing};
-use fleet_api::client::{FleetError, StateFilter};
+use base::cli::output::Format;
+use fleet_api::client::StateFilter;
 use fleet_api::wire::api::{Machine, Unit, UnitState};
 use stacks::cluster::by_id;
 
@@ -17,8 +15,7 @@ impl Session {
         options: ListOptions,
     ) -> CommandResult {
         let machines = self.machines().await?;
-        let context = CellContext { machines: BTreeMap::new(), ids: options.ids };
-        self.show(columns, &machines, &context, options);
+        self.show(columns, &machines, Vec::new(), options);
         Ok(())
     }
 
@@ -27,25 +24,13 @@ impl Session {
         columns: Option<Columns<UnitState>>,
         options: ListOptions,
     ) -> CommandResult {
-        let asked = async {
-            Ok::<_, FleetError>((
-                self.client.states(StateFilter::All).await?,
-                self.client.machines().await?,
-            ))
-        };
-        let (mut states, machines) = match asked.await {
-            Ok(answers) => answers,
-            Err(error) => {
-                return Err(self.failed("Error retrieving list of units", &error));
-            }
-        };
+        let what = "Error retrieving list of units";
+        let states = self.client.states(StateFilter::All).await;
+        let mut states = states.map_err(|error| self.failed(what, &error))?;
+        let machines = self.client.machines().await.map_err(|error| self.failed(what, &error))?;
+
         states.sort_by(|a, b| (&a.name, &a.machine_id).cmp(&(&b.name, &b.machine_id)));
-        self.show(
-            &columns.unwrap_or_else(|| default_units(&states)),
-            &states,
-            &CellContext { machines: by_id(machines), ids: options.ids },
-            options,
-        );
+        self.show(&columns.unwrap_or_else(|| default_units(&states)), &states, machines, options);
         Ok(())
     }
 
@@ -54,23 +39,12 @@ impl Session {
         columns: &Columns<Unit>,
         options: ListOptions,
     ) -> CommandResult {
-        let asked = async {
-            Ok::<_, FleetError>((self.client.units().await?, self.client.machines().await?))
-        };
-        let (mut units, machines) = match asked.await {
-            Ok(answers) => answers,
-            Err(error) => {
-                let what = "Error retrieving list of units from repository";
-                return Err(self.failed(what, &error));
-            }
-        };
+        let what = "Error retrieving list of units from repository";
+        let mut units = self.client.units().await.map_err(|error| self.failed(what, &error))?;
+        let machines = self.client.machines().await.map_err(|error| self.failed(what, &error))?;
+
         units.sort_by(|a, b| a.name.cmp(&b.name));
-        self.show(
-            columns,
-            &units,
-            &CellContext { machines: by_id(machines), ids: options.ids },
-            options,
-        );
+        self.show(columns, &units, machines, options);
         Ok(())
     }
 
@@ -78,17 +52,13 @@ impl Session {
         &mut self,
         columns: &Columns<T>,
         rows: &[T],
-        context: &CellContext,
-        options: ListOptions,
+        machines: Vec<Machine>,
+        ListOptions { legend, ids, format }: ListOptions,
     ) {
-        match options.format {
-            Format::Table => {
-                self.output.text(format_listing(columns, rows, context, options.legend));
-            }
-            Format::Json | Format::Yaml => {
-                let listing = Listing { headers: &[], rows, cells: |_| Vec::new() };
-                self.output.listing(options.format, &listing);
-            }
+        if format != Format::Table {
+            return self.print_records(format, rows);
         }
+        let context = CellContext { machines: by_id(machines), ids };
+        self.output.text(format_listing(columns, rows, &context, legend));
     }
 }
