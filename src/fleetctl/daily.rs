@@ -271,8 +271,8 @@ impl Arguments<'_> {
                 user: self.words("user").pop(),
                 has_terminal: self.tty() == Tty::On,
             })),
-            "stop" => Verb::Stop(wait_limit),
-            "start" => Verb::Start(wait_limit),
+            "stop" => Verb::Change(ServiceChange::Stop, wait_limit),
+            "start" => Verb::Change(ServiceChange::Start, wait_limit),
             "restart" => Verb::Restart,
             "scale" => {
                 let pair =

@@ -47,33 +47,11 @@ pub(crate) enum Verb {
     History(Format),
     Exec(Vec<String>, Tty),
     Run(Box<OneOff>),
-    Stop(WaitLimit),
-    Start(WaitLimit),
     Restart,
     Change(ServiceChange, WaitLimit),
     Destroy {
         is_agreed: bool,
     },
-}
-
-impl Verb {
-    /// Returns the change that it makes to services.
-    fn change(&self) -> Option<ServiceChange> {
-        match self {
-            Self::Stop(_) => Some(ServiceChange::Stop),
-            Self::Start(_) => Some(ServiceChange::Start),
-            Self::Change(change, _) => Some(*change),
-            Self::List(_)
-            | Self::Logs(_)
-            | Self::Why(_)
-            | Self::WhyBlocked(_)
-            | Self::History(_)
-            | Self::Exec(..)
-            | Self::Run(_)
-            | Self::Restart
-            | Self::Destroy { .. } => None,
-        }
-    }
 }
 
 /// Meaning of a [`Subject`] in the cluster.
@@ -166,7 +144,9 @@ impl Session {
         }
         let is_plain = is_named && !is_other;
 
-        let Some(change) = verb.change() else { return self.on_meant(meant, verb, is_plain).await };
+        let Verb::Change(change, _) = verb else {
+            return self.on_meant(meant, verb, is_plain).await;
+        };
         let services = meant.clone().services();
         let work =
             async |session: &mut Self| Box::pin(session.on_meant(meant, verb, is_plain)).await;
@@ -201,20 +181,18 @@ impl Session {
             (Verb::WhyBlocked(target), Meant::Service(service)) => {
                 self.why_blocked(&service.name, &target).await
             }
-            (Verb::Stop(limit), Meant::Unit(_)) => self.lower(names, JobState::Loaded, limit).await,
-            (Verb::Stop(limit), meant) => {
+            (Verb::Change(ServiceChange::Stop, limit), Meant::Unit(_)) => {
+                self.lower(names, JobState::Loaded, limit).await
+            }
+            (Verb::Change(ServiceChange::Stop, limit), meant) => {
                 self.switch(meant.services(), ServiceChange::Stop, limit).await
             }
-            (Verb::Start(limit), Meant::Unit(_)) => {
+            (Verb::Change(ServiceChange::Start, limit), Meant::Unit(_)) => {
                 self.raise(names, JobState::Launched, Replace::Never, limit).await
             }
-            (Verb::Start(limit), meant) => {
-                self.switch(
-                    meant.services().into_iter().rev().collect(),
-                    ServiceChange::Start,
-                    limit,
-                )
-                .await
+            (Verb::Change(ServiceChange::Start, limit), meant) => {
+                let services = meant.services().into_iter().rev().collect();
+                self.switch(services, ServiceChange::Start, limit).await
             }
             (Verb::Restart, Meant::Stack(_, all)) => {
                 let running =
