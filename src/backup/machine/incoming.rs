@@ -17,8 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::error::{Result, refused};
 use crate::machine::leftovers::BEFORE;
 use crate::machine::tree::{self, MARKS, OWN_PREFIX};
-use crate::machine::{STATE, record, records};
-use base::durable_file::{self, Attributes};
+use crate::machine::{STATE, record, records, write_record};
 use base::file_error::failed;
 use fleet_api::wire::data;
 
@@ -155,9 +154,7 @@ impl Incoming {
         let is_mounted = is_mount_point(&live);
         let own = Self::beside(live, job, name, is_mounted);
 
-        let text =
-            serde_json::to_vec(&own).or_else(|_| refused("the path of the data is not UTF-8"))?;
-        durable_file::replace(&record_file(&own.job, name), &text, Attributes::mode(0o600))?;
+        write_record(&record_file(&own.job, name), &own)?;
         let parent = own.directory.parent().unwrap_or(&own.directory);
         let made = fs::create_dir_all(parent)
             .and_then(|()| DirBuilder::new().mode(0o700).create(&own.directory));
@@ -216,8 +213,7 @@ impl Incoming {
         self.settle()?;
         self.exchange()?;
 
-        let swap = self.aside.join(SWAP);
-        base::file_tree::remove(&swap).map_err(failed("remove", &swap))?;
+        tree::remove(&self.aside.join(SWAP))?;
         fs::remove_dir(&self.aside).ok();
         Ok(())
     }
@@ -281,10 +277,8 @@ impl Incoming {
 
     /// Removes the directory. If the job was cancelled in the middle of an exchange, the data stays marked as unusable.
     pub(super) fn remove(&self) -> Result<()> {
-        for path in [&self.directory, &record_file(&self.job, &self.name)] {
-            base::file_tree::remove(path).map_err(failed("remove", path))?;
-        }
-        Ok(())
+        tree::remove(&self.directory)?;
+        tree::remove(&record_file(&self.job, &self.name))
     }
 }
 

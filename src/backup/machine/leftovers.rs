@@ -10,7 +10,6 @@ use crate::error::{Result, refused};
 use crate::machine::live;
 use crate::machine::tree::{self, OWN_PREFIX, Tree};
 use crate::manifest::Saved;
-use base::file_error::failed;
 
 /// Start of the end of their names. The time follows.
 pub(super) const BEFORE: &str = "before-";
@@ -62,7 +61,7 @@ pub(super) fn discard(live: &Path, path: &Path, in_use: &[PathBuf]) -> Result<()
     }
 
     tracing::info!(path = %path.display(), "removing earlier files");
-    Ok(base::file_tree::remove(path).map_err(failed("remove", path))?)
+    tree::remove(path)
 }
 
 /// Returns the end of a message about a lack of room on a device. It is empty if that has no leftovers.

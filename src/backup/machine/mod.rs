@@ -26,6 +26,7 @@ mod staging;
 mod tree;
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,6 +41,7 @@ use crate::order::{Answer, BEAT, Names, Order, Outcome};
 use crate::place::remote::{Remote, Repository};
 use crate::restic::Restic;
 use crate::store::Store;
+use base::durable_file::{self, Attributes};
 use base::tasks::{Tasks, blocking};
 use fleet_api::wire::backups::{JOBS, Job};
 use rpc::keys::KeysFailure;
@@ -279,12 +281,18 @@ impl Machine {
 
 /// Reads the records in one of the daemon's directories. A damaged one counts as none.
 fn records<T: serde::de::DeserializeOwned>(directory: &str) -> Result<Vec<T>> {
-    let mut files = base::directory::list(&std::path::Path::new(STATE).join(directory))?;
+    let mut files = base::directory::list(&Path::new(STATE).join(directory))?;
     // The others are being written.
     files.retain(|file| file.extension().is_none());
     Ok(files.iter().filter_map(|file| record(file)).collect())
 }
 
-fn record<T: serde::de::DeserializeOwned>(file: &std::path::Path) -> Option<T> {
+fn record<T: serde::de::DeserializeOwned>(file: &Path) -> Option<T> {
     serde_json::from_slice(&std::fs::read(file).ok()?).ok()
+}
+
+fn write_record(file: &Path, record: &impl serde::Serialize) -> Result<()> {
+    let text =
+        serde_json::to_vec(record).or_else(|_| refused("the path of the data is not UTF-8"))?;
+    Ok(durable_file::replace(file, &text, Attributes::mode(0o600))?)
 }

@@ -12,17 +12,16 @@ use rustix::fs::FileType;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::error::{BackupError, Result, refused};
+use crate::error::{BackupError, Result};
 use crate::machine::content::Content;
 use crate::machine::live::{Live, device_of};
 use crate::machine::rsync::{self, Pass};
 use crate::machine::tree::{self, Baseline, Name, Tree};
-use crate::machine::{STATE, Turn, leftovers, record, records};
+use crate::machine::{STATE, Turn, leftovers, record, records, write_record};
 use crate::manifest::Saved;
 use crate::place::shelf::FULL_PERCENT;
 use crate::restic::OnProgress;
 use crate::store::now;
-use base::durable_file::{self, Attributes};
 use base::file_error::failed;
 use base::host::conditions::DiskUse;
 use fleet_api::wire::backups::size;
@@ -112,17 +111,13 @@ pub(super) fn bytes_on(device: u64) -> Result<u64> {
 
 impl Record {
     fn write(&self) -> Result<()> {
-        let text =
-            serde_json::to_vec(self).or_else(|_| refused("the path of the data is not UTF-8"))?;
-        Ok(durable_file::replace(&record_file(&self.name), &text, Attributes::mode(0o600))?)
+        write_record(&record_file(&self.name), self)
     }
 
     pub(super) fn remove(&self) -> Result<()> {
         tracing::info!(data = self.name, "removing the staging copy");
-        for path in [&self.directory, &record_file(&self.name)] {
-            base::file_tree::remove(path).map_err(failed("remove", path))?;
-        }
-        Ok(())
+        tree::remove(&self.directory)?;
+        tree::remove(&record_file(&self.name))
     }
 
     /// Returns the record of a stack's copy of some data, and makes its directory.
@@ -143,7 +138,7 @@ impl Record {
                 baseline = last.baseline;
             }
             Some(last) => last.remove()?,
-            None => base::file_tree::remove(&directory).map_err(failed("remove", &directory))?,
+            None => tree::remove(&directory)?,
         }
 
         let (stack, of) = (stack.to_owned(), live.path.clone());
@@ -220,8 +215,7 @@ impl Staging {
         let (tree, directory) = (self.live.tree()?, &self.record.directory);
         let plan = tree.plan(&self.copy, &self.record.baseline, now());
         for name in &plan.remove {
-            let path = directory.join(tree::path(name));
-            base::file_tree::remove(&path).map_err(failed("remove", &path))?;
+            tree::remove(&directory.join(tree::path(name)))?;
         }
 
         let content = |name| Content { from: self.live.parent(), to: directory, name };

@@ -95,6 +95,10 @@ pub(super) fn sync(path: &Path) -> Result<()> {
     Ok(synced.map_err(failed("sync", path))?)
 }
 
+pub(super) fn remove(path: &Path) -> Result<()> {
+    Ok(base::file_tree::remove(path).map_err(failed("remove", path))?)
+}
+
 impl Entry {
     fn of(about: &Metadata) -> Self {
         Self {
