@@ -139,15 +139,9 @@ impl Link<'_> {
             refuse options = usermap groupmap chown iconv\n\
             numeric ids = yes\nmunge symlinks = no\nreverse lookup = no\nlist = no\nlog file = /dev/null\n"
             .to_owned();
-        for (name, path) in directories {
-            config.extend([
-                "[",
-                &data::file_name(name),
-                "]\npath = ",
-                &path.to_string_lossy(),
-                "\n",
-            ]);
-        }
+        config.extend(directories.iter().map(|(name, path)| {
+            format!("[{}]\npath = {}\n", data::file_name(name), path.display())
+        }));
         let file = Path::new(RUN).join(format!("{}.conf", self.relay.stack));
         fs::write(&file, config).map_err(failed("write", &file))?;
 
