@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::error::Result;
-use base::cli::context::CLIENT_PORT;
+use base::cli::context::{CLIENT_PORT, is_name};
 use base::cli::local_store::TLS_FOLDER;
 use base::clock::{Clock as _, SystemClock};
 use base::http::client::HttpClient;
@@ -18,9 +18,11 @@ use base::net::{Net, TokioNet};
 use base::url::{Origin, Url};
 use fleet_api::client::FleetClient;
 use fleet_api::wire::api::SOCKET;
+use fleet_api::wire::backups::LEADER;
 use rpc::document;
 use rpc::keys::{Keys, Write};
 use rpc::keys_http::KeysClient;
+use rpc::mirror::Values;
 use rpc::trust_http::TrustClient;
 use rpc::wire::settings::Notice;
 
@@ -56,6 +58,15 @@ pub(crate) fn now() -> u64 {
 /// Returns hexadecimal digits that nothing else has.
 pub(crate) fn new_id() -> String {
     hex::encode(base::random::secret::<8>())
+}
+
+/// Returns the documents of a mirrored directory by their stacks, without those that cannot be parsed.
+pub(crate) fn by_stack<T: DeserializeOwned>(values: &Values) -> BTreeMap<&str, T> {
+    let parsed = values.by_path.iter().filter_map(|(path, text)| {
+        let stack = path.rsplit('/').next().filter(|it| is_name(it))?;
+        Some((stack, serde_json::from_str::<T>(text).ok()?))
+    });
+    parsed.collect()
 }
 
 impl Store {
@@ -97,6 +108,11 @@ impl Store {
     ) -> Result<BTreeMap<String, Result<T>>> {
         let nodes = document::list(&*self.keys, path).await?.into_iter();
         Ok(nodes.map(|(name, node)| (name, document::of_node(&node).map_err(Into::into))).collect())
+    }
+
+    /// Returns `true` if the member with this id leads the backups.
+    pub(crate) async fn is_leader(&self, id: &str) -> Result<bool> {
+        Ok(document::read(&*self.keys, LEADER).await?.is_some_and(|(holder, _)| holder == id))
     }
 
     /// Writes a document. Returns the index of the write.

@@ -15,7 +15,6 @@ use crate::manifest::Manifest;
 use crate::place::{Kind, POINTS, STACKS, has_bucket};
 use crate::store::now;
 use fleet_api::client::FleetClient;
-use fleet_api::wire::backups::LEADER;
 use fleet_api::wire::built;
 use rpc::wire::backups::IMAGE_PROBLEM;
 
@@ -50,8 +49,8 @@ pub(crate) async fn run(keeper: Arc<Keeper>, fleet: FleetClient, id: String) {
             }
 
             let mut problems = Box::pin(tend(&keeper, Kind::Disk, &deployed, &mut on_disk)).await?;
-            let leader = rpc::document::read(&*keeper.store().keys, LEADER).await?;
-            if has_bucket() && leader.is_some_and(|(holder, _)| holder == id) {
+            let is_leader = keeper.store().is_leader(&id).await?;
+            if has_bucket() && is_leader {
                 problems
                     .extend(Box::pin(tend(&keeper, Kind::S3, &deployed, &mut in_bucket)).await?);
             }

@@ -46,7 +46,7 @@ use crate::error::{Result, refused};
 use crate::leader::roll_call::Roll;
 use crate::leader::schedule::Due;
 use crate::leader::work::Work;
-use crate::store::Store;
+use crate::store::{Store, by_stack};
 use base::clock::Clock;
 use base::exit::chain;
 use base::tasks::Tasks;
@@ -106,12 +106,7 @@ impl Leader {
 
     /// Fails unless this member still leads.
     async fn confirm(&self) -> Result<()> {
-        let holder = rpc::document::read(&*self.store.keys, LEADER).await?;
-        if holder.is_some_and(|(holder, _)| holder == self.id) {
-            Ok(())
-        } else {
-            refused("another member leads")
-        }
+        if self.store.is_leader(&self.id).await? { Ok(()) } else { refused("another member leads") }
     }
 
     /// Ends all that earlier leaders have left, but for committed jobs.
@@ -187,11 +182,7 @@ async fn lead(leader: &Arc<Leader>) -> Result<!> {
             }
         }
 
-        let jobs = values.by_path.iter().filter_map(|(path, text)| {
-            let stack = path.rsplit('/').next().filter(|it| base::cli::context::is_name(it))?;
-            Some((stack, serde_json::from_str::<Job>(text).ok()?))
-        });
-        let jobs: BTreeMap<_, _> = jobs.collect();
+        let jobs = by_stack::<Job>(&values);
         let is_open =
             |stack: &str, job: &Job| !job.has_ended() && ended.get(stack) != Some(&job.id);
 

@@ -40,7 +40,7 @@ use crate::machine::session::Session;
 use crate::order::{Answer, BEAT, Names, Order, Outcome};
 use crate::place::remote::{Remote, Repository};
 use crate::restic::Restic;
-use crate::store::Store;
+use crate::store::{Store, by_stack};
 use base::durable_file::{self, Attributes};
 use base::tasks::{Tasks, blocking};
 use fleet_api::wire::backups::{JOBS, Job};
@@ -120,26 +120,23 @@ pub(crate) async fn obey(id: String, store: Store, tasks: &Tasks) -> ! {
     let machine = Arc::new(Machine { id, store, turns: Mutex::default() });
     tasks.spawn_until_stopped("janitor", machine.clone().tidy());
 
-    let (mut values, mut sessions) =
-        (Values::default(), BTreeMap::<_, watch::Sender<Order>>::new());
+    let mut values = Values::default();
+    let mut sessions = BTreeMap::<String, watch::Sender<Order>>::new();
     while let Some(change) = changes.recv().await {
         values.apply(change);
-        let orders = values.by_path.iter().filter_map(|(path, text)| {
-            let stack = path.rsplit('/').next().filter(|it| base::cli::context::is_name(it))?;
-            Some((stack.to_owned(), serde_json::from_str::<Order>(text).ok()?))
-        });
-        let orders: BTreeMap<_, _> = orders.collect();
+        let orders = by_stack::<Order>(&values);
 
-        sessions
-            .retain(|stack, own| orders.get(stack).is_some_and(|new| new.job == own.borrow().job));
+        sessions.retain(|stack, own| {
+            orders.get(&**stack).is_some_and(|new| new.job == own.borrow().job)
+        });
         for (stack, order) in orders {
-            if let Some(own) = sessions.get(&stack) {
+            if let Some(own) = sessions.get(stack) {
                 own.send_if_modified(|last| std::mem::replace(last, order.clone()) != order);
                 continue;
             }
             let (sender, receiver) = watch::channel(order);
-            tasks.spawn_until_stopped("session", machine.clone().serve(stack.clone(), receiver));
-            sessions.insert(stack, sender);
+            tasks.spawn_until_stopped("session", machine.clone().serve(stack.to_owned(), receiver));
+            sessions.insert(stack.to_owned(), sender);
         }
     }
     std::future::pending().await
