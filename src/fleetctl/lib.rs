@@ -18,12 +18,12 @@ use clap::ArgMatches;
 
 use crate::arguments::ArgumentError;
 use crate::command_line::{Invocation, Operation};
-use crate::session::Session;
+use crate::session::{Session, fail_with};
 use crate::settings::Settings;
 use base::cli::applet::Applet;
 use base::cli::output::Output;
 use base::cli::{environment, runtime};
-use base::exit::{Exit, Hint as _, chain, with_hint};
+use base::exit::Exit;
 use base::net::{Net, TokioNet};
 use base::tasks::Tasks;
 
@@ -97,10 +97,7 @@ fn carry_out(invocation: Result<Invocation, ArgumentError>, mut output: Output) 
     runtime::on_this_thread(async {
         match invocation {
             Ok(invocation) => execute(invocation, Arc::new(TokioNet::default()), output).await,
-            Err(why) => {
-                output.complain(with_hint(chain(&why), why.hint().as_deref()));
-                Exit::Failure
-            }
+            Err(why) => fail_with(&why, &mut output),
         }
     })
 }
@@ -123,18 +120,17 @@ async fn execute(invocation: Invocation, net: Arc<dyn Net>, mut output: Output) 
             let tasks = Tasks::default();
             let exit = match connect::open(*settings, net, &tasks, &mut output).await {
                 Ok(connections) => Box::pin(Session::new(connections, output).run(operation)).await,
-                Err(why) => {
-                    output.complain(with_hint(chain(&why), why.hint().as_deref()));
-                    Exit::Failure
-                }
+                Err(why) => fail_with(&why, &mut output),
             };
             tasks.stop();
             return exit;
         }
         Invocation::Secret(settings, verb) => {
-            if let Err(why) = secret::run(*settings, verb, net, &mut output).await {
-                output.complain(with_hint(chain(&why), why.hint().as_deref()));
-                return Exit::Failure;
+            let tasks = Tasks::default();
+            let done = secret::run(*settings, verb, net, &tasks, &mut output).await;
+            tasks.stop();
+            if let Err(why) = done {
+                return fail_with(&why, &mut output);
             }
         }
         Invocation::Forward(socket) => {

@@ -157,6 +157,7 @@ pub(crate) async fn run(
     settings: Settings,
     verb: Verb,
     net: Arc<dyn Net>,
+    tasks: &Tasks,
     output: &mut Output,
 ) -> Result<(), SecretError> {
     if let Verb::Set(name) | Verb::Remove(name, _) = &verb {
@@ -165,30 +166,6 @@ pub(crate) async fn run(
     if settings.driver == Driver::Api {
         return Err(SecretError::NoStore);
     }
-    let tasks = Tasks::default();
-    let done = execute(settings, verb, net, &tasks, output).await;
-    tasks.stop();
-    done
-}
-
-/// Refuses a name that a user cannot set or remove.
-fn check_name(name: &str) -> Result<(), SecretError> {
-    if !is_name(name) {
-        return Err(SecretError::Name(name.to_owned()));
-    }
-    if is_cluster_secret(name) {
-        return Err(SecretError::OfCluster(name.to_owned()));
-    }
-    Ok(())
-}
-
-async fn execute(
-    settings: Settings,
-    verb: Verb,
-    net: Arc<dyn Net>,
-    tasks: &Tasks,
-    output: &mut Output,
-) -> Result<(), SecretError> {
     let (http, _) = connect::route(&settings, net, tasks, output).await?;
     let vault = connect::vault(&settings, &http);
     let fleet = connect::client(settings, http, tasks);
@@ -242,6 +219,17 @@ async fn execute(
             }
             folder.fetch(&unit, &*vault.keys).await?;
         }
+    }
+    Ok(())
+}
+
+/// Refuses a name that a user cannot set or remove.
+fn check_name(name: &str) -> Result<(), SecretError> {
+    if !is_name(name) {
+        return Err(SecretError::Name(name.to_owned()));
+    }
+    if is_cluster_secret(name) {
+        return Err(SecretError::OfCluster(name.to_owned()));
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ use crate::connect::Connections;
 use crate::shell::Shells;
 use base::cli::consent::Consent;
 use base::cli::output::{Format, Listing, Output};
-use base::exit::{Exit, Hint, report, with_hint};
+use base::exit::{Exit, Hint, chain, report, with_hint};
 use fleet_api::client::FleetClient;
 use fleet_api::wire::UnitFile;
 use fleet_api::wire::api::{Machine, Unit};
@@ -96,4 +96,10 @@ impl Session {
         self.output.complain(why);
         Exit::Failure
     }
+}
+
+/// Prints an error with its sources and its hint.
+pub(crate) fn fail_with(error: &impl Hint, output: &mut Output) -> Exit {
+    output.complain(with_hint(chain(error), error.hint().as_deref()));
+    Exit::Failure
 }

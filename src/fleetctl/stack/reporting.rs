@@ -1,9 +1,9 @@
 //! Prints the plan, the progress and the result of a stack's deploy.
 
 use crate::arguments::WaitLimit;
-use crate::session::{CommandResult, Session};
+use crate::session::{CommandResult, Session, fail_with};
 use crate::stack::compose_files::tell;
-use base::exit::{Exit, Hint as _, chain, with_hint};
+use base::exit::Exit;
 use fleet_api::wire::service::SECTION;
 use fleet_api::wire::service_api::Service;
 use stacks::apply::Observer;
@@ -40,7 +40,7 @@ impl Observer for Session {
         if let StackError::File(notes) = &error {
             return tell(notes, &mut self.output).err().unwrap_or(Exit::Failure);
         }
-        self.refuse(with_hint(chain(&error), error.hint().as_deref()))
+        fail_with(&error, &mut self.output)
     }
 }
 
