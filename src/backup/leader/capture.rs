@@ -114,7 +114,7 @@ impl<'a> Capture<'a> {
         let (StackState { holding, policy, .. }, mut round) = (self.state, Round::new());
         for (name, data) in holding.data.iter().filter(|(name, _)| !policy.exclude.contains(*name))
         {
-            if !self.work.machines.lock().contains_key(&data.machine) {
+            if !self.work.is_present(&data.machine) {
                 self.miss([name.clone()].into(), format!("the machine of `{name}` is offline"));
             } else if !data.problem.is_empty() {
                 self.miss([name.clone()].into(), data.problem.clone());

@@ -69,7 +69,7 @@ pub(super) async fn tend(work: &Work<'_>, state: &mut StackState, sites: &[Site]
     {
         asked.entry(machine.clone()).or_default().insert(name.clone());
     }
-    asked.retain(|machine, _| work.machines.lock().contains_key(machine));
+    asked.retain(|machine, _| work.is_present(machine));
 
     work.step("Looking for earlier files");
     for (machine, names) in &asked {
@@ -142,7 +142,7 @@ pub(super) async fn drop_all(
 
     let mut failures = Vec::new();
     for leftover in leftovers {
-        if !work.machines.lock().contains_key(&leftover.machine) {
+        if !work.is_present(&leftover.machine) {
             let label = work.label(&leftover.machine);
             failures.push(format!("{} stays, since {label} is offline", leftover.path));
         } else if let Err(error) = discard(work, catalog, &leftover).await {

@@ -67,7 +67,7 @@ pub(super) async fn run(work: &Work<'_>, name: &str, wanted: Option<&str>) -> Re
         work.say(format!("{name} is on {} already", work.label(from)));
         return Ok(());
     }
-    if !work.machines.lock().contains_key(from) {
+    if !work.is_present(from) {
         return refused(format!(
             "the machine of `{name}` is offline; `corebox data restore` takes a backup"
         ));

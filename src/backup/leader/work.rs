@@ -164,6 +164,11 @@ impl<'a> Work<'a> {
         format!("{POLICIES}/{}", self.stack)
     }
 
+    /// Returns `true` if a machine was in fleet at the last look.
+    pub(super) fn is_present(&self, id: &str) -> bool {
+        self.machines.lock().contains_key(id)
+    }
+
     /// Returns the name of a machine for people.
     pub(super) fn label(&self, id: &str) -> String {
         match self.machines.lock().get(id) {

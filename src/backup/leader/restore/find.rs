@@ -180,7 +180,7 @@ async fn data_losses(
 
 /// Returns `true` if units can start on the data.
 pub(super) fn is_sound(work: &Work<'_>, data: &Data) -> bool {
-    data.problem.is_empty() && work.machines.lock().contains_key(&data.machine)
+    data.problem.is_empty() && work.is_present(&data.machine)
 }
 
 /// Names what becomes of the services.

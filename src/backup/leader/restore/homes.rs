@@ -24,7 +24,7 @@ pub(super) fn lost_and_excluded<'a>(
         let mut policies = manifest.policy.iter().chain([&state.policy]);
         policies.any(|policy| policy.exclude.contains(name)) && !manifest.point.has(name)
     };
-    let is_away = |id: &String| !id.is_empty() && !work.machines.lock().contains_key(id);
+    let is_away = |id: &String| !id.is_empty() && !work.is_present(id);
     all.iter().filter(|data| is_excluded(&data.name) && is_away(&data.machine)).collect()
 }
 
@@ -39,8 +39,7 @@ pub(super) async fn place(
         (request.machine.as_deref(), request.only.is_empty().then_some(&*manifest.services));
     let all = work.fleet.data().await?.unwrap_or_default();
     let mut spare = moving::candidates(work, &all);
-    let is_present = |id: &String| work.machines.lock().contains_key(id);
-    let present = all.iter().filter(|it| is_present(&it.machine));
+    let present = all.iter().filter(|it| work.is_present(&it.machine));
     let present: Homes = present.map(|it| (it.name.clone(), it.machine.clone())).collect();
     let empty = lost_and_excluded(work, state, manifest, &all);
 

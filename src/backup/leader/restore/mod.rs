@@ -48,7 +48,7 @@ pub(super) async fn run(work: &Work<'_>, state: &mut StackState, request: &Resto
     handover::refuse_one_offs(work, &handover.copied).await?;
 
     let replaced = state.holding.data.values().filter(|data| opened.manifest.point.has(&data.name));
-    let is_away = |data: &&Data| !work.machines.lock().contains_key(&data.machine);
+    let is_away = |data: &&Data| !work.is_present(&data.machine);
     let stranded =
         |data: &Data| Stranded { name: data.name.clone(), machine: data.machine.clone() };
     handover.stranded = replaced.clone().filter(is_away).map(stranded).collect();
