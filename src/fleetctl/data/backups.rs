@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
+use serde::de::DeserializeOwned;
 
 use crate::arguments::{switch, value, yes};
 use crate::data::jobs::JobError;
@@ -211,6 +212,14 @@ impl Session {
         result.map_err(|failure| self.failed("Error with the backups", &JobError::from(failure)))
     }
 
+    pub(crate) async fn read_key<T: DeserializeOwned>(
+        &mut self,
+        path: &str,
+    ) -> CommandResult<Option<T>> {
+        let keys = self.keys()?;
+        self.of_store(document::parsed(&*keys, path).await)
+    }
+
     pub(crate) async fn machine_if_given(
         &mut self,
         typed: Option<String>,
@@ -281,9 +290,8 @@ impl Session {
 
     /// Prints what `corebox status` has to say about the backups of a stack.
     async fn warn_of_backups(&mut self, stack: &str, catalog: &Catalog) -> CommandResult {
-        let keys = self.keys()?;
-        let roll_call = self.of_store(document::parsed(&*keys, ROLL_CALL).await)?;
-        let settings = self.of_store(document::parsed(&*keys, SETTINGS).await)?.unwrap_or_default();
+        let roll_call = self.read_key(ROLL_CALL).await?;
+        let settings = self.read_key(SETTINGS).await?.unwrap_or_default();
         let present = self.machines().await?.into_iter().map(|machine| machine.id).collect();
         let facts = Facts {
             roll_call: roll_call.as_ref(),

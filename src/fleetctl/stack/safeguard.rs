@@ -35,8 +35,7 @@ impl Session {
         let Some(keys) = self.vault.as_ref().map(|vault| vault.keys.clone()) else {
             return Ok(false);
         };
-        let settings: Settings =
-            self.of_store(document::parsed(&*keys, SETTINGS).await)?.unwrap_or_default();
+        let settings: Settings = self.read_key(SETTINGS).await?.unwrap_or_default();
         // Without the setting the members' configs decide, and only the catalog shows how. One that cannot be read may have any.
         let catalog = document::read(&*keys, &format!("{CATALOGS}/{}", stack.name)).await;
         let has_one = |(text, _): (String, _)| {
@@ -49,11 +48,11 @@ impl Session {
 
     /// Warns if a stack with data has nowhere to be backed up but its own machine.
     async fn warn_of_local_backups(&mut self, stack: &str) -> CommandResult {
-        let Some(keys) = self.vault.as_ref().map(|vault| vault.keys.clone()) else { return Ok(()) };
-        let roll_call: Option<RollCall> =
-            self.of_store(document::parsed(&*keys, ROLL_CALL).await)?;
-        let settings: Settings =
-            self.of_store(document::parsed(&*keys, SETTINGS).await)?.unwrap_or_default();
+        if self.vault.is_none() {
+            return Ok(());
+        }
+        let roll_call: Option<RollCall> = self.read_key(ROLL_CALL).await?;
+        let settings: Settings = self.read_key(SETTINGS).await?.unwrap_or_default();
 
         let is_accepted = settings.get(&LOCAL_BACKUPS) == Some(true)
             || settings.get(&DATA_BACKUPS) == Some(false);
