@@ -7,7 +7,7 @@
 //! No machine thaws before all have frozen, so their copies are of one moment. Replicas need that too: one that is
 //! saved later than its primary has writes that the primary never made, and cannot follow it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use futures_util::future::{join_all, try_join_all};
 use tokio::time::Instant;
 
 use crate::error::{Result, refused};
+use crate::leader::handover::units_among;
 use crate::leader::pace::Pace;
 use crate::leader::schedule::StackState;
 use crate::leader::site::Site;
@@ -25,7 +26,6 @@ use crate::place::remote::Repository;
 use crate::store::new_id;
 use base::clock::Timestamp;
 use fleet_api::wire::backups::{Cause, Point, S3};
-use fleet_api::wire::data::overlaps;
 use rpc::wire::report::sentence;
 
 /// Attempts at a pause, which a service that starts or ends makes void.
@@ -206,33 +206,23 @@ impl<'a> Capture<'a> {
         self.work.step("Copying the last changes");
         let all = self.work.fleet.data().await?.unwrap_or_default();
         let is_alone = round.len() == 1 && self.primed.is_empty();
-        let freeze = |(machine, names): (&'_ String, &Names)| {
-            let touched =
-                all.iter().filter(|data| names.iter().any(|name| overlaps(name, &data.name)));
-            let units: BTreeSet<_> = touched.flat_map(|data| data.units.clone()).collect();
-            (
-                machine.clone(),
-                Step::Freeze { units, max_pause: self.state.policy.max_pause, is_alone },
-            )
-        };
-        let capture = |machine: &String| {
-            let primed = self.primed.get(machine);
-            (
-                machine.clone(),
-                primed.map_or(Step::Capture, |site| Step::SaveFrozen(site.at.clone())),
-            )
-        };
+        let max_pause = self.state.policy.max_pause;
 
-        let frozen = self.ask_all(round.iter().map(freeze).collect()).await?;
+        let freezes = round.iter().map(|(machine, names)| {
+            let units = units_among(&all, names);
+            self.work.ask(machine, Step::Freeze { units, max_pause, is_alone })
+        });
+        let frozen = try_join_all(freezes).await?;
         if is_alone {
             return Ok(frozen);
         }
-        self.ask_all(round.keys().map(capture).collect()).await
-    }
 
-    async fn ask_all(&self, orders: BTreeMap<String, Step>) -> Result<Vec<Outcome>> {
-        try_join_all(orders.iter().map(|(machine, step)| self.work.ask(machine, step.clone())))
-            .await
+        let captures = round.keys().map(|machine| {
+            let primed = self.primed.get(machine);
+            let step = primed.map_or(Step::Capture, |site| Step::SaveFrozen(site.at.clone()));
+            self.work.ask(machine, step)
+        });
+        try_join_all(captures).await
     }
 
     /// Lets a machine write to the first place that takes its data. Returns that, and the id of the snapshot.

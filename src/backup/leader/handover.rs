@@ -13,7 +13,7 @@ use crate::leader::work::{RETRY_DELAY, Work};
 use crate::order::Step;
 use crate::store::Store;
 use fleet_api::wire::backups::{Handover, JobPhase};
-use fleet_api::wire::data::overlaps;
+use fleet_api::wire::data::{Data, overlaps};
 use fleet_api::wire::lock::{self, Lock};
 use fleet_api::wire::{UnitName, one_off};
 use rpc::document;
@@ -66,11 +66,13 @@ pub(super) async fn units_of(
     work: &Work<'_>,
     names: &BTreeSet<String>,
 ) -> Result<BTreeSet<String>> {
-    let all = work.fleet.data().await?.unwrap_or_default().into_iter();
-    Ok(all
-        .filter(|data| names.iter().any(|name| overlaps(name, &data.name)))
-        .flat_map(|data| data.units)
-        .collect())
+    Ok(units_among(&work.fleet.data().await?.unwrap_or_default(), names))
+}
+
+/// Returns the units whose data overlaps that with these names.
+pub(super) fn units_among(all: &[Data], names: &BTreeSet<String>) -> BTreeSet<String> {
+    let touched = all.iter().filter(|data| names.iter().any(|name| overlaps(name, &data.name)));
+    touched.flat_map(|data| &data.units).cloned().collect()
 }
 
 /// Fails while a one-off command has some of this data. A transfer would kill it.
