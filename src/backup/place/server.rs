@@ -178,7 +178,7 @@ impl Server {
                     return Ok(forbidden());
                 }
             }
-            Ok(Box::pin(self.serve(&head, route, body)).await)
+            Ok(Box::pin(self.serve(&head, route, worker, body)).await)
         };
         answer.await.unwrap_or_else(|error: BackupError| {
             tracing::warn!(path = head.uri.path(), why = error.sentence(), "request failed");
@@ -201,7 +201,13 @@ impl Server {
         Ok(Standing::Worker(&holder.name))
     }
 
-    async fn serve(&self, head: &Parts, route: Route<'_>, body: Body) -> Response {
+    async fn serve(
+        &self,
+        head: &Parts,
+        route: Route<'_>,
+        worker: Option<&str>,
+        body: Body,
+    ) -> Response {
         let Route { kind, stack, target } = route;
         if kind == Kind::Relay {
             return self.relay.accept(head, stack, target == Target::Send);
@@ -225,7 +231,7 @@ impl Server {
                 key: Box::pin(self.key(kind, stack, &storage)),
                 uploads: &self.uploads[usize::from(kind == Kind::S3)],
                 machine: &self.machine,
-                is_for_worker: is_worker(head),
+                is_for_worker: worker.is_some(),
             };
             files.answer(head, route, body).await
         };
@@ -295,10 +301,4 @@ impl Server {
         self.sources.lock().insert(stack.to_owned(), (id, found.clone()));
         Ok(found)
     }
-}
-
-/// A request that is allowed comes from a worker unless it has the certificate of the secret.
-fn is_worker(head: &Parts) -> bool {
-    let certificate = head.extensions.get::<CertificateSlot>().and_then(CertificateSlot::get);
-    certificate.is_none_or(|certificate| certificate.holder.is_some())
 }
