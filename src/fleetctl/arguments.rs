@@ -1,6 +1,5 @@
 //! Flags and values that several commands share, and the mistakes in a command line.
 
-use std::str::FromStr;
 use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches};
@@ -108,15 +107,6 @@ impl Arguments<'_> {
         self.matches.try_get_many(name).ok().flatten().unwrap_or_default().cloned().collect()
     }
 
-    pub(crate) fn number<T: FromStr>(
-        &self,
-        flag: &'static str,
-        default: T,
-    ) -> Result<T, ArgumentError> {
-        self.parsed(flag, "a number", |text| text.parse().ok())
-            .map(|number| number.unwrap_or(default))
-    }
-
     /// Parses the value of a flag, if it has one. `wanted` describes valid values.
     pub(crate) fn parsed<T>(
         &self,
@@ -133,7 +123,9 @@ impl Arguments<'_> {
         if self.is_set("no-block") {
             return Ok(WaitLimit::None);
         }
-        Ok(match self.number("block-attempts", 0_i32)? {
+        let attempts =
+            self.parsed("block-attempts", "a number", |text| text.parse::<i32>().ok())?;
+        Ok(match attempts.unwrap_or(0) {
             ..=0 => WaitLimit::Endless,
             attempts => WaitLimit::AtMost(ATTEMPT * attempts.unsigned_abs()),
         })

@@ -216,23 +216,22 @@ impl Arguments<'_> {
             .iter()
             .any(|file| is_compose(file) && (verb == "deploy" || Path::new(file).exists()));
         if !is_stack {
-            let flags = [
-                ("stack", "name"),
-                ("dry-run", ""),
-                ("plan", ""),
-                ("env-file", ""),
-                ("profile", ""),
-                ("build", ""),
-                ("registry", ""),
-                ("pull", ""),
-                ("prune", ""),
-                ("isolate", ""),
-                ("no-backup", ""),
+            let ids = [
+                "stack",
+                "dry-run",
+                "plan",
+                "env-file",
+                "profile",
+                "build",
+                "registry",
+                "pull",
+                "prune",
+                "isolate",
+                "no-backup",
             ];
-            return match flags.into_iter().find(|(id, _)| is_given(id)) {
-                Some((id, flag)) => {
-                    Err(ArgumentError::NoCompose(if flag.is_empty() { id } else { flag }))
-                }
+            return match ids.into_iter().find(|id| is_given(id)) {
+                Some("stack") => Err(ArgumentError::NoCompose("name")),
+                Some(flag) => Err(ArgumentError::NoCompose(flag)),
                 None if verb == "deploy" && files.len() > 1 => Err(ArgumentError::MixedFiles),
                 None => Ok(None),
             };

@@ -38,11 +38,6 @@ impl Session {
         Ok(self.client.service(typed).await.ok().flatten())
     }
 
-    /// Returns the name of the unit file that an argument means.
-    pub(crate) async fn file_meant(&mut self, typed: &str) -> CommandResult<String> {
-        Ok(self.service_meant(typed).await?.map_or_else(|| mangle(typed), |service| service.name))
-    }
-
     /// Runs `why` for a unit, or for each instance of a service or a stack.
     pub(crate) async fn why_of_any(
         &mut self,

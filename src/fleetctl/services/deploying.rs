@@ -327,10 +327,7 @@ impl Session {
         let removed = gone
             .into_keys()
             .filter(|(unit, _)| after.iter().all(|instance| instance.unit != *unit));
-        let lines: Vec<_> = lines
-            .into_iter()
-            .chain(removed.map(|(unit, _)| format!("  {unit}: removed")))
-            .collect();
+        lines.extend(removed.map(|(unit, _)| format!("  {unit}: removed")));
         for line in &lines {
             self.output.line(line);
         }

@@ -6,7 +6,6 @@ use tokio::time::Instant;
 
 use crate::arguments::WaitLimit;
 use crate::session::{CommandResult, Session};
-use base::exit::Exit;
 use fleet_api::client::drain::{self, Drained, STALL_TIMEOUT};
 use fleet_api::client::{FleetError, turns};
 use fleet_api::wire::api::{Machine, Move, Rebalance, Unit};
@@ -77,13 +76,10 @@ impl Session {
     /// Lets a machine have units again.
     pub(crate) async fn undrain(&mut self, typed: Option<&str>) -> CommandResult {
         let id = self.machine(typed).await?;
-        match drain::end(&self.client, &id).await {
-            Ok(()) => {
-                self.output.line(format_args!("Machine {id} gets units again"));
-                Ok(())
-            }
-            Err(error) => Err(self.failed("Error changing the machine", &error)),
-        }
+        let ended = drain::end(&self.client, &id).await;
+        ended.map_err(|error| self.failed("Error changing the machine", &error))?;
+        self.output.line(format_args!("Machine {id} gets units again"));
+        Ok(())
     }
 
     /// Shows the moves of a rebalance.
@@ -161,8 +157,7 @@ impl Session {
     /// Returns the id of a machine from its first digits, its hostname or its address.
     pub(crate) async fn machine(&mut self, typed: Option<&str>) -> CommandResult<String> {
         let Some(typed) = typed.filter(|typed| !typed.is_empty()) else {
-            self.output.complain("One machine must be provided");
-            return Err(Exit::Failure);
+            return Err(self.refuse("One machine must be provided"));
         };
         match Machine::called(&self.machines().await?, typed)[..] {
             [machine] => Ok(machine.id.clone()),

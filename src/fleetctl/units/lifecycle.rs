@@ -8,7 +8,7 @@ use crate::services::guarding::guarded_unit;
 use crate::session::{CommandResult, Session};
 use crate::units::content::{self, FileError, UnitSource};
 use crate::units::waiting::{Goal, is_down};
-use base::exit::{Exit, Hint};
+use base::exit::Hint;
 use fleet_api::client::{FleetError, StateFilter};
 use fleet_api::wire::api::Unit;
 use fleet_api::wire::names::{NameError, mangle};
@@ -59,31 +59,6 @@ enum StoreResult {
     Written,
 }
 
-/// Action of `stop` or `unload` for one unit.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum LowerAction {
-    /// Report an error: a unit on no machine cannot be stopped.
-    Refuse,
-    /// Do nothing: the unit has the state already.
-    Skip,
-    /// Set the desired state.
-    SetState,
-}
-
-fn lower_action(unit: &Unit, to: JobState) -> LowerAction {
-    let current = unit.current_state.unwrap_or_default();
-    let desired = unit.desired_state.unwrap_or_default();
-    if is_global(unit) {
-        LowerAction::SetState
-    } else if to == JobState::Loaded && current == JobState::Inactive {
-        LowerAction::Refuse
-    } else if current == to && desired <= to {
-        LowerAction::Skip
-    } else {
-        LowerAction::SetState
-    }
-}
-
 /// Returns the command for a desired state, and its participle.
 const fn verbs(to: JobState) -> (&'static str, &'static str) {
     match to {
@@ -96,7 +71,8 @@ const fn verbs(to: JobState) -> (&'static str, &'static str) {
 impl Session {
     pub(crate) async fn cat(&mut self, units: &[String]) -> CommandResult {
         let [typed] = units else { return Err(self.refuse("One unit file must be provided")) };
-        let name = self.file_meant(typed).await?;
+        let name =
+            self.service_meant(typed).await?.map_or_else(|| mangle(typed), |service| service.name);
         let unit = self.named_unit(&name).await?;
         let unit = unit.ok_or_else(|| self.refuse(format_args!("Unit {name} not found")))?;
         self.output.text(unit.file().canonical());
@@ -313,27 +289,32 @@ impl Session {
         }
         self.refuse_stacks(verb, units).await?;
 
-        let found = self.stored_units(units).await?;
+        let mut found = Vec::new();
+        for name in names(units) {
+            found.extend(self.named_unit(&name).await?);
+        }
         if found.is_empty() {
+            self.output.complain("Units not found in registry");
             return Ok(());
         }
         let mut waiting = Vec::new();
         for unit in found {
-            match lower_action(&unit, to) {
-                LowerAction::Refuse => {
-                    let name = &unit.name;
-                    let state = JobState::Inactive;
-                    self.output
-                        .complain(format_args!("Unable to {verb} unit {name} in state {state}"));
-                    return Err(Exit::Failure);
-                }
-                LowerAction::Skip => continue,
-                LowerAction::SetState => {}
+            let (is_global, current) = (is_global(&unit), unit.current_state.unwrap_or_default());
+            // A unit on no machine cannot be stopped.
+            if !is_global && to == JobState::Loaded && current == JobState::Inactive {
+                let name = &unit.name;
+                return Err(
+                    self.refuse(format_args!("Unable to {verb} unit {name} in state {current}"))
+                );
             }
+            if !is_global && current == to && unit.desired_state.unwrap_or_default() <= to {
+                continue;
+            }
+
             if let Err(error) = self.client.set_desired(&unit.name, to).await {
                 return Err(self.failed(&format!("Error: cannot {verb} {}", unit.name), &error));
             }
-            if is_global(&unit) {
+            if is_global {
                 self.output.line(format_args!("Triggered global unit {} {verb}", unit.name));
             } else {
                 waiting.push(unit.name);
@@ -388,18 +369,6 @@ impl Session {
             self.output.complain("Units not found in registry");
         }
         ended
-    }
-
-    /// Returns the stored units, and reports if there are none.
-    async fn stored_units(&mut self, units: &[String]) -> CommandResult<Vec<Unit>> {
-        let mut found = Vec::new();
-        for name in names(units) {
-            found.extend(self.named_unit(&name).await?);
-        }
-        if found.is_empty() {
-            self.output.complain("Units not found in registry");
-        }
-        Ok(found)
     }
 }
 

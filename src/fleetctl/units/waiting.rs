@@ -169,7 +169,10 @@ impl Session {
                 Ok(Progress::Waiting(state)) => states.extend(state.map(|state| *state)),
                 Err(error) => {
                     let error = report(&format!("Error retrieving Unit({name})"), &error);
-                    self.complain_once(last_error, error);
+                    if *last_error != error {
+                        self.output.complain(&error);
+                        *last_error = error;
+                    }
                 }
             }
             names.push(name);
@@ -192,10 +195,8 @@ impl Session {
         if !reached(wanted, &unit, &states) {
             return Ok(Progress::Waiting(launched_state(&unit, &states).cloned().map(Box::new)));
         }
-        let place = match self.machine_label(&unit.machine_id).await {
-            Some(machine) => format!(" on {machine}"),
-            None => String::new(),
-        };
+        let machine = self.machine_label(&unit.machine_id).await;
+        let place = machine.map_or_default(|machine| format!(" on {machine}"));
         self.output.line(format_args!("Unit {name} {wanted}{place}"));
         Ok(Progress::Reached)
     }
@@ -206,10 +207,8 @@ impl Session {
         }
         for name in names {
             // The loop of `wait_for` reports a failure.
-            if let Ok(lines) = self.obstacles(name).await {
-                for line in lines {
-                    self.output.complain(line);
-                }
+            for line in self.obstacles(name).await.unwrap_or_default() {
+                self.output.complain(line);
             }
         }
     }
@@ -233,14 +232,6 @@ impl Session {
         let machine = self.machine_label(&unit.machine_id).await;
         let machine = machine.unwrap_or_else(|| machine_label(&unit.machine_id, "", Ids::Short));
         Ok(vec![state_line(&unit, &machine, &states)])
-    }
-
-    /// Prints an error, unless it is the same as the `last` one.
-    fn complain_once(&mut self, last: &mut String, error: String) {
-        if *last != error {
-            self.output.complain(&error);
-            *last = error;
-        }
     }
 
     fn report_failed(&mut self, names: &[String]) -> CommandResult {

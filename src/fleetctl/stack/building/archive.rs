@@ -110,8 +110,7 @@ pub(super) fn hint(error: &io::Error) -> Option<&'static str> {
 }
 
 /// Docker keeps the layers compressed if containerd has its images.
-fn decompressed<'a>(file: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
-    let mut file = file;
+fn decompressed<'a>(mut file: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let mut magic = Vec::new();
     file.by_ref().take(4).read_to_end(&mut magic)?;
 
