@@ -148,10 +148,8 @@ async fn read_backups(
 ) -> Result<()> {
     let mut paths = BTreeSet::new();
     for stack in shelf.directories(STACKS).await? {
-        let directory = format!("{STACKS}/{stack}/{POINTS}");
-        paths.extend(
-            shelf.list(&directory).await?.into_iter().map(|(id, _)| format!("{directory}/{id}")),
-        );
+        let ids = shelf.points(&stack).await?;
+        paths.extend(ids.iter().map(|id| format!("{STACKS}/{stack}/{POINTS}/{id}")));
     }
     named.retain(|path, _| paths.remove(path));
     if paths.is_empty() {

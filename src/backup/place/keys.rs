@@ -6,14 +6,13 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
 use crate::error::{BackupError, Result, refused};
-use crate::place::shelf::Shelf;
-use crate::place::{IN_BUCKET, POINTS, repository};
+use crate::place::IN_BUCKET;
+use crate::place::shelf::{Shelf, absent};
 use crate::store::{Store, tls_file};
 use base::durable_file::{self, Attributes};
 use base::file_error::failed;
@@ -183,16 +182,10 @@ async fn secret(store: &Store, name: &str) -> Result<Option<Vec<u8>>> {
 impl Spare<'_> {
     async fn read(&self) -> Result<Option<Key>> {
         let bytes = match self {
-            Self::File(path) => match fs::read(path) {
-                Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-                read => read.map_err(failed("read", path))?,
-            },
-            Self::Secret(store, name) => match secret(store, name).await? {
-                Some(bytes) => bytes,
-                None => return Ok(None),
-            },
+            Self::File(path) => absent(fs::read(path)).map_err(failed("read", path))?,
+            Self::Secret(store, name) => secret(store, name).await?,
         };
-        Ok(String::from_utf8(bytes).ok().map(Key))
+        Ok(bytes.and_then(|bytes| String::from_utf8(bytes).ok()).map(Key))
     }
 
     /// Returns the seals for the place of this copy. No directory opens a member's disk, so that keeps no earlier ones.
@@ -314,7 +307,7 @@ pub(crate) async fn find(source: &Source, stack: &str, own: Option<&str>) -> Res
     let mut is_locked = false;
     for directory in directories.chain([String::new()]) {
         let shelf = Shelf::below(source.location()?, &directory);
-        if shelf.list(&format!("{}/{POINTS}", repository(stack))).await?.is_empty() {
+        if shelf.points(stack).await?.is_empty() {
             continue;
         }
         match opened_by(source, &shelf).await? {

@@ -169,7 +169,7 @@ impl Shelf {
     }
 
     /// Returns the ids of a stack's backups.
-    pub(super) async fn points(&self, stack: &str) -> Result<BTreeSet<String>> {
+    pub(crate) async fn points(&self, stack: &str) -> Result<BTreeSet<String>> {
         let files = self.list(&format!("{}/{POINTS}", repository(stack))).await?;
         Ok(files.into_iter().map(|(id, _)| id).collect())
     }
@@ -222,7 +222,7 @@ impl Shelf {
     }
 }
 
-fn absent<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+pub(super) fn absent<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         result => result.map(Some),
