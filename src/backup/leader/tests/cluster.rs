@@ -42,7 +42,7 @@ pub(super) struct Incoming {
     pub(super) is_exchanged: bool,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Host {
     /// Last part of its address and of its hostname. A reinstalled machine has the same.
     pub(super) number: u8,
@@ -99,18 +99,7 @@ pub(super) struct Cluster {
 
 impl Host {
     pub(super) fn new(number: u8, is_worker: bool) -> Self {
-        Self {
-            number,
-            is_worker,
-            off_since: None,
-            is_drained: false,
-            capacity: DISK_BYTES,
-            live: BTreeMap::new(),
-            incoming: BTreeMap::new(),
-            leftovers: BTreeMap::new(),
-            frozen: BTreeMap::new(),
-            shelf: Shelf::default(),
-        }
+        Self { number, is_worker, capacity: DISK_BYTES, ..Self::default() }
     }
 
     pub(super) fn address(&self) -> String {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::leader::tests::cluster::MIB;
-use crate::leader::tests::owner::{DB, GENEROUS, NOTICE_TIME, STACK, done, restore_of};
+use crate::leader::tests::owner::{DB, NOTICE_TIME, STACK, done, restore_of};
 use crate::leader::tests::shelves::{Fault, NO_WRITES};
 use crate::leader::tests::world::World;
 use fleet_api::wire::backups::{Action, CATALOGS, Cause, S3};
@@ -135,7 +135,7 @@ async fn failed_backup_breaks_the_promise_until_one_works() {
 async fn deploy_waits_for_one_destination_and_status_names_the_other() {
     let of_all = [Fault::RefusesWrites, Fault::Hangs].map(|fault| [(fault, true), (fault, false)]);
     for (fault, is_bucket) in of_all.into_iter().flatten().chain([(Fault::Stalls, true)]) {
-        let world = World::new(3, 2).with_bucket().with_shop("m4", "m5").await;
+        let world = World::shop_with_bucket().await;
         let usual = world.time_of_a_deploy().await;
         world.until_kept().await;
 
@@ -216,7 +216,7 @@ async fn new_backup_is_possible_after_all_places_are_damaged() {
 
 #[tokio::test(start_paused = true)]
 async fn bucket_that_refuses_is_named_in_its_words_and_filled_later() {
-    let world = World::new(3, 2).with_bucket().with_shop("m4", "m5").await;
+    let world = World::shop_with_bucket().await;
     world.set_fault(S3, Some(Fault::RefusesWrites));
     done(world.run(Action::Backup(Cause::Command)).await);
     assert!(world.until_broken(NO_WRITES).await.text.contains("S3"));
@@ -250,7 +250,7 @@ async fn worker_that_is_off_does_not_make_local_backups_safe() {
 
 #[tokio::test(start_paused = true)]
 async fn stack_that_only_the_bucket_knows_is_named() {
-    let world = World::new(3, 2).with_bucket().with_shop("m4", "m5").await;
+    let world = World::shop_with_bucket().await;
     let point = world.back_up().await;
 
     // All machines are new, and the store is from before the stack.
@@ -262,7 +262,7 @@ async fn stack_that_only_the_bucket_knows_is_named() {
     let finding = heir.until_broken("does not know this stack").await;
     assert_eq!(finding.command, "corebox data restore shop");
     done(heir.run(restore_of(&point)).await);
-    heir.until("running stack", GENEROUS, || heir.unrest().is_none()).await;
+    heir.until_running().await;
     assert_eq!(heir.cluster().services.len(), 2);
     heir.until_kept().await;
 }

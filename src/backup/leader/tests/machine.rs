@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::error::{Result, refused};
 use crate::leader::tests::cluster::{Cluster, Files, Host, Incoming};
 use crate::leader::tests::daemon::Daemon;
-use crate::leader::tests::shelves::{Access, Snapshot, time_for};
+use crate::leader::tests::shelves::{Access, Snapshot, bytes, time_for};
 use crate::manifest::Saved;
 use crate::order::{Answer, BEAT, Names, Order, Outcome, Parts, Step};
 use crate::place::remote::Repository;
@@ -74,10 +74,6 @@ fn saved(snapshot: &Snapshot) -> BTreeMap<String, Saved> {
     snapshot.iter().map(|(name, files)| (name.clone(), entry(name, files))).collect()
 }
 
-fn bytes(snapshot: &Snapshot) -> u64 {
-    snapshot.values().map(|files| files.bytes).sum()
-}
-
 fn no_room(name: &str) -> String {
     format!("there is no room for `{name}`")
 }
@@ -126,8 +122,7 @@ impl Session {
             answer.result = result.map(|result| result.map_err(|error| error.sentence()));
 
             daemon.cluster.lock().tick();
-            let text = serde_json::json!(answer).to_string();
-            daemon.keys.put(&path, Write::set(text)).await.unwrap();
+            daemon.keys.put(&path, Write::json(&answer)).await.unwrap();
         }
     }
 

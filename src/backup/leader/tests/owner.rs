@@ -45,6 +45,10 @@ impl World {
         Self::new(3, 2).with_shop("m4", "m5").await
     }
 
+    pub(super) async fn shop_with_bucket() -> Self {
+        Self::new(3, 2).with_bucket().with_shop("m4", "m5").await
+    }
+
     pub(super) async fn with_shop(self, database: &str, files: &str) -> Self {
         self.deploy(DB, database, 50 * MIB);
         self.deploy(FILES, files, MIB);
@@ -131,6 +135,10 @@ impl World {
 
     pub(super) async fn until_kept(&self) -> Duration {
         self.until("kept promise", GENEROUS, || self.findings().is_empty()).await
+    }
+
+    pub(super) async fn until_running(&self) {
+        self.until("running stack", GENEROUS, || self.unrest().is_none()).await;
     }
 
     /// Waits for a finding that calls the promise broken, in a text with some words.

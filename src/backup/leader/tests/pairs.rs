@@ -126,7 +126,7 @@ impl Pair {
             }
         };
         let failure = world.run(action).await.failure;
-        world.until("running stack", GENEROUS, || world.unrest().is_none()).await;
+        world.until_running().await;
         if !failure.is_empty() {
             return Err(failure);
         }

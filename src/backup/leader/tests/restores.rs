@@ -97,7 +97,7 @@ async fn restore_asks_if_the_present_data_cannot_be_saved() {
     let result = world.run(restore_of(&point)).await;
     assert_eq!(result.question, Some(Question::SkipBackup));
     assert!(result.failure.contains(NO_WRITES), "{result:?}");
-    world.until("running stack", GENEROUS, || world.unrest().is_none()).await;
+    world.until_running().await;
     assert_eq!(world.take_returns(), Versions::new());
 
     done(world.run(Restore { skips_backup: true, ..restore_of(&point) }).await);
@@ -119,7 +119,7 @@ async fn restore_in_place_asks_and_reads_the_whole_backup_first() {
     let request = Restore { in_place: true, ..restore_of(&point) };
     damage(true);
     assert_ne!(world.run(request.clone()).await.failure, "");
-    world.until("running stack", GENEROUS, || world.unrest().is_none()).await;
+    world.until_running().await;
     assert_eq!(world.take_returns(), Versions::new());
 
     damage(false);

@@ -76,6 +76,10 @@ fn tree_of(snapshot: &Snapshot) -> String {
     files.collect::<Vec<_>>().join(",")
 }
 
+pub(super) fn bytes(snapshot: &Snapshot) -> u64 {
+    snapshot.values().map(|files| files.bytes).sum()
+}
+
 pub(super) fn time_for(bytes: u64) -> Duration {
     LATENCY + Duration::from_millis(bytes * 1_000 / BYTES_PER_SECOND)
 }
@@ -237,8 +241,7 @@ impl Destinations for Daemon {
     fn stored_bytes<'a>(&'a self, at: &'a Repository) -> Call<'a, u64> {
         self.call(at, Access::List, |cluster| {
             let Ok(repo) = cluster.repo(at) else { return Ok(0) };
-            let files = repo.snapshots.values().flat_map(Snapshot::values);
-            Ok(files.map(|files| files.bytes).sum::<u64>() - repo.lost_bytes)
+            Ok(repo.snapshots.values().map(bytes).sum::<u64>() - repo.lost_bytes)
         })
     }
 
@@ -309,7 +312,7 @@ impl Destinations for Daemon {
             for id in snapshots {
                 let read = self.call(from, Access::Download, |it| it.repo(from)?.download(id));
                 let snapshot = read.await?;
-                sleep(time_for(snapshot.values().map(|files| files.bytes).sum())).await;
+                sleep(time_for(bytes(&snapshot))).await;
                 self.call(to, Access::Upload, |cluster| cluster.upload(to, snapshot)).await?;
             }
             Ok(())

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::leader::tests::cluster::{MIB, Versions};
 use crate::leader::tests::fleetd::AGENT_TTL;
-use crate::leader::tests::owner::{DB, FILES, GENEROUS, STACK, done, restore_of};
+use crate::leader::tests::owner::{DB, FILES, GENEROUS, STACK, done};
 use crate::leader::tests::world::World;
 use fleet_api::wire::backups::{Action, Cause, Restore};
 
@@ -29,7 +29,7 @@ impl Case {
         let mut returns = world.content(&point);
         returns.retain(|name, _| request.only.is_empty() || request.only.contains(name));
 
-        let request = Restore { point: restore_of(&point).point, ..request };
+        let request = Restore { point: point.id, ..request };
         Self { returns, ..Self::new(world, request.into()) }
     }
 

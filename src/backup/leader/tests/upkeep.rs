@@ -44,7 +44,7 @@ fn purge(is_forced: bool) -> Action {
 
 #[tokio::test(start_paused = true)]
 async fn bucket_that_refuses_reads_is_not_damaged() {
-    let world = World::new(3, 2).with_bucket().with_shop("m4", "m5").await;
+    let world = World::shop_with_bucket().await;
     world.set_fault(S3, Some(Fault::RefusesReads));
     let failure = world.run(Action::Check).await.failure;
     assert!(failure.contains(NO_READS), "{failure}");
@@ -75,7 +75,7 @@ async fn damaged_destination_is_named_and_replaced_by_its_command() {
 #[tokio::test(start_paused = true)]
 async fn lost_pack_is_named_long_before_the_daily_check() {
     for (is_bucket, limit) in [(false, Duration::from_mins(1)), (true, Duration::from_mins(61))] {
-        let world = World::new(3, 2).with_bucket().with_shop("m4", "m5").await;
+        let world = World::shop_with_bucket().await;
         world.pass(Duration::from_mins(11)).await;
         world.lose_a_pack(&if is_bucket { S3.to_owned() } else { world.holders().remove(0) });
 
