@@ -5,7 +5,7 @@ use std::path::Path;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
-use crate::arguments::{ArgumentError, Arguments, JOURNAL_LINES, switch, value};
+use crate::arguments::{ArgumentError, Arguments, JOURNAL_LINES, switch, value, yes};
 use crate::carry_out;
 use crate::command_line::{Invocation, Operation};
 use crate::commands::{self, no_block, since};
@@ -91,7 +91,7 @@ pub fn commands() -> Vec<Command> {
                 .value_name("TARGET")
                 .help("Say whether it reaches a service, MACHINE:PORT, `internet` or `lan`"),
         ),
-        verb("destroy", "Remove services; their data stays").arg(switch("yes").help("Do not ask")),
+        verb("destroy", "Remove services; their data stays").arg(yes()),
         of_fleetctl("drain"),
         of_fleetctl("undrain"),
         of_fleetctl("login")

@@ -3,13 +3,13 @@
 use crate::compose::{self, Secret, Stack};
 use crate::gather::Facts;
 use crate::images::Images;
-use crate::state::ClusterState;
+use crate::state::{ClusterState, options_of};
 use fleet_api::client::holdings::data_of;
+use fleet_api::wire::UnitName;
 use fleet_api::wire::api::Machine;
 use fleet_api::wire::backups::Policy;
 use fleet_api::wire::image::PinRequest;
 use fleet_api::wire::service_api::Deploy;
-use fleet_api::wire::{ServiceOptions, UnitName};
 
 /// One change of the cluster. Each can be repeated.
 #[derive(Debug)]
@@ -150,9 +150,7 @@ impl Facts {
 
     /// Returns `true` if the stack has data, and runs a job or replaces a service with data.
     pub fn endangers_data(&self) -> bool {
-        let options = |service: &compose::Service| {
-            ServiceOptions::read(&service.unit, &service.file).ok().flatten().unwrap_or_default()
-        };
+        let options = |service: &compose::Service| options_of(service.unit.as_str(), &service.file);
         let exists =
             |name: &String| self.state.data.get(name).is_some_and(|data| !data.machine.is_empty());
         let has_data = |service: &compose::Service| options(service).data.iter().any(exists);

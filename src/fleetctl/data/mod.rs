@@ -9,9 +9,9 @@ pub(crate) mod transfer;
 use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
 
-use clap::{Arg, ArgAction, ArgMatches, Command};
+use clap::{Arg, ArgMatches, Command};
 
-use crate::arguments::yes;
+use crate::arguments::{switch, value, yes};
 use crate::columns::{Ids, machine_label};
 use crate::data::discarding::leftover_rows;
 use crate::data::transfer::{Action, Destination, Transfer};
@@ -47,8 +47,7 @@ pub(crate) fn command() -> Command {
     let named = |verb, about| {
         Command::new(verb).about(about).arg(Arg::new("name").value_name("NAME").required(true))
     };
-    let machine = |help| Arg::new("machine").long("machine").value_name("ID").help(help);
-    let all = Arg::new("all").long("all").action(ArgAction::SetTrue);
+    let machine = |help| value("machine").value_name("ID").help(help);
 
     Command::new("data")
         .about("List, back up, restore and move the data that keeps services on their machines")
@@ -57,7 +56,9 @@ pub(crate) fn command() -> Command {
             Command::new("list")
                 .alias("ls")
                 .about("List the names, their machines and their units")
-                .arg(all.help("List each copy on the machines, also old ones and orphans"))
+                .arg(
+                    switch("all").help("List each copy on the machines, also old ones and orphans"),
+                )
                 .arg(format_argument()),
             named("export", "Write the files as a tar archive; their units stop meanwhile")
                 .arg(machine("Export the copy on this machine, even if it is old")),

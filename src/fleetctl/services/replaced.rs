@@ -12,6 +12,7 @@ use tokio::time::timeout;
 use crate::session::{CommandResult, Session};
 use crate::shell::ssh::command::Input;
 use crate::units::remote::{JournalOptions, label, succeeded};
+use base::cli::output::some_of;
 use base::exit::chain;
 use base::shell::quoted;
 use fleet_api::wire::UnitName;
@@ -112,14 +113,11 @@ impl Session {
             }
         }
 
-        if let Some((machine, why)) = missed.first() {
-            let more = if missed.len() > 1 {
-                format!(" and {} more", missed.len() - 1)
-            } else {
-                String::new()
-            };
+        if let Some((_, why)) = missed.first() {
+            let names: Vec<_> = missed.iter().map(|(machine, _)| machine).collect();
+            let machines = some_of(&names, 1);
             self.output.complain(format_args!(
-                "WARNING: no journal of replaced instances from {machine}{more}: {why}"
+                "WARNING: no journal of replaced instances from {machines}: {why}"
             ));
         }
         Ok(has_found)

@@ -7,8 +7,9 @@ use fleet_api::wire::names::short_name;
 use fleet_api::wire::run_line::RunLine;
 use fleet_api::wire::service::{MachinePort, machine_ports};
 use fleet_api::wire::stack::STACK_KEY;
-use fleet_api::wire::{ServiceOptions, UnitFile, UnitName};
+use fleet_api::wire::{ServiceOptions, UnitFile};
 use rpc::wire::firewall::is_open_to_all;
+use stacks::state::options_of;
 
 const DOMAIN: &str = ".service.cluster";
 
@@ -50,8 +51,7 @@ type Answer = Result<String, (String, String)>;
 
 impl End {
     fn of(unit: &str, file: &UnitFile) -> Self {
-        let read = |name| ServiceOptions::read(&name, file).ok().flatten();
-        let mut options = UnitName::parse(unit).ok().and_then(read).unwrap_or_default();
+        let mut options = options_of(unit, file);
         options.published = reachable_ports(&options.published, file);
         let runs_docker =
             file.values("Service", "ExecStart").any(|line| line.contains("docker run"));
