@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::daemon::api::handlers::{
-    ApiHandler, ApiRequest, ApiResponse, HandlerResult, bad_request, with_retries,
+    ApiHandler, ApiRequest, ApiResponse, HandlerResult, bad_request, conflict, with_retries,
 };
 use crate::daemon::api::service_handlers::decode;
 use crate::daemon::cluster::Cluster;
@@ -95,23 +95,22 @@ fn check(
     holder: Option<&str>,
 ) -> Result<(), ApiResponse> {
     let catalog = cluster.catalog();
-    let conflict = |why: &str| Err(ApiResponse::error(409, why));
     match home {
         None if !cluster.data().contains_key(name) && catalog.holders(name).next().is_none() => {
             return Err(ApiResponse::error(404, "no machine has this data"));
         }
         Some(home) if !cluster.machines().contains_key(&home.machine) => {
-            return conflict("the machine is not in the cluster");
+            return Err(conflict("the machine is not in the cluster"));
         }
         None | Some(_) => {}
     }
 
     let holders: Vec<_> = catalog.transfers_of(name).map(|lock| &*lock.holder).collect();
     if holders.iter().any(|other| Some(*other) != holder) {
-        return conflict(&format!("another transfer of `{name}` runs"));
+        return Err(conflict(&format!("another transfer of `{name}` runs")));
     }
     if holders.is_empty() && holder.is_some() {
-        return conflict("the lock of the transfer has expired");
+        return Err(conflict("the lock of the transfer has expired"));
     }
     // Units may go on with the copy that they have.
     if home.is_some_and(|home| cluster.data().get(name) == Some(&home.machine)) {
@@ -124,5 +123,5 @@ fn check(
             || job.is_some_and(|job| job.target.is_some() && job.target_state == JobState::Launched)
     };
     let running = users(cluster).remove(name).unwrap_or_default().into_iter().find(runs);
-    running.map_or(Ok(()), |unit| conflict(&format!("{unit} runs with this data")))
+    running.map_or(Ok(()), |unit| Err(conflict(&format!("{unit} runs with this data"))))
 }

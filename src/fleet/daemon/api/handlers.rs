@@ -23,13 +23,14 @@ use crate::daemon::registry::RegistryClient;
 use crate::daemon::services::survey::{self, Survey};
 use crate::daemon::view::ClusterView;
 use base::exit::chain;
-use fleet_api::wire::UnitName;
 use fleet_api::wire::api::{
     self, AFTER, ApiError, ErrorBody, MachineConditions, MachinePage, MachineVerdict,
     MetadataPatch, NO_STORE, PageToken, Placement, StatePage, UnitPage,
 };
+use fleet_api::wire::names::NameError;
 use fleet_api::wire::registry::{Features, JobState, MachineObject, StateObject};
 use fleet_api::wire::schedule::Schedule;
+use fleet_api::wire::{UnitName, UnitOption};
 use rpc::document;
 use rpc::keys::KeysFailure;
 use rpc::wire::trust::SECRETS;
@@ -152,7 +153,7 @@ impl ApiHandler {
             })
         };
         if self.view.read(has_instances) {
-            return Err(ApiResponse::error(409, "the service has instances; scale it to 0 first"));
+            return Err(conflict("the service has instances; scale it to 0 first"));
         }
         // A repeated removal finds nothing.
         let was_known = self.view.read(|cluster| cluster.job(name).is_some());
@@ -251,7 +252,7 @@ impl ApiHandler {
     }
 
     pub(super) fn placement(&self, name: &str) -> HandlerResult {
-        let name = UnitName::parse(name).map_err(|error| bad_request(&error.to_string()))?;
+        let name = UnitName::parse(name)?;
         self.view.read(|cluster| {
             let job = cluster.job(name.as_str()).ok_or_else(unit_not_found)?;
             let Some(unit) = &job.unit else {
@@ -264,16 +265,15 @@ impl ApiHandler {
     pub(super) async fn put_unit(&self, name: &str, request: &ApiRequest) -> HandlerResult {
         request.check_type()?;
         let given = unit_body::decode(name, &request.body)?;
-        let name = UnitName::parse(name).map_err(|error| bad_request(&error.to_string()))?;
+        let name = UnitName::parse(name)?;
         let known = self.view.read(|cluster| cluster.job(name.as_str()).cloned());
         if known.is_none() && self.view.read(|cluster| cluster.services().owner(&name).is_some()) {
-            return Err(ApiResponse::error(
-                409,
+            return Err(conflict(
                 "the unit would belong to a deployed service; use `corebox scale`",
             ));
         }
         if known.is_none() && given.options.is_empty() {
-            return Err(ApiResponse::error(409, "unit does not exist and options field empty"));
+            return Err(conflict("unit does not exist and options field empty"));
         }
         let activates = given.desired_state.is_some_and(|state| state != JobState::Inactive);
         if name.is_template() && activates {
@@ -281,38 +281,30 @@ impl ApiHandler {
                 "cannot activate template `{name}`; start an instance of it"
             )));
         }
-        let file = if given.options.is_empty() {
+        let wanted = if given.options.is_empty() {
             None
         } else {
-            Some(unit_body::file(&name, given.options)?)
+            Some(self.checked_unit(&name, given.options)?)
         };
-        let wanted =
-            file.as_ref().map(|file| Arc::new(Unit::new(name.clone(), Arc::new(file.clone()))));
-        wanted.as_deref().map_or(Ok(()), |unit| self.check_promises(unit))?;
-        if let Some(unit) = wanted.or_else(|| known.as_ref()?.unit.clone())
+        if let Some(unit) = wanted.as_ref().or_else(|| known.as_ref()?.unit.as_ref())
             && given.desired_state == Some(JobState::Launched)
         {
-            self.check_secrets(&unit).await?;
+            self.check_secrets(unit).await?;
         }
         let hash = known.as_ref().and_then(|job| job.hash);
-        match (file.filter(|file| hash != Some(file.hash())), given.desired_state) {
+        match (wanted.filter(|unit| hash != Some(unit.hash)), given.desired_state) {
             (Some(_), _)
                 if self.view.read(|cluster| cluster.services().get(name.as_str()).is_some()) =>
             {
-                Err(ApiResponse::error(
-                    409,
-                    "the unit is a deployed service; change it by `corebox deploy`",
-                ))
+                Err(conflict("the unit is a deployed service; change it by `corebox deploy`"))
             }
-            (Some(file), desired) => {
-                with_retries(|| self.registry.save_unit(&name, &file)).await?;
+            (Some(unit), desired) => {
+                with_retries(|| self.registry.save_unit(&name, &unit.file)).await?;
                 // `fleetctl --replace` of CoreOS's fleet waits until the unit is inactive.
                 self.set_desired_state(&name, desired.unwrap_or_default()).await?;
                 Ok(ApiResponse::empty(201))
             }
-            (None, None) => {
-                Err(ApiResponse::error(409, "must provide DesiredState to update existing unit"))
-            }
+            (None, None) => Err(conflict("must provide DesiredState to update existing unit")),
             (None, Some(desired)) => {
                 self.set_desired_state(&name, desired).await?;
                 Ok(ApiResponse::empty(204))
@@ -320,9 +312,16 @@ impl ApiHandler {
         }
     }
 
-    /// Refuses keys whose promise this cluster would not keep.
-    pub(super) fn check_promises(&self, unit: &Unit) -> Result<(), ApiResponse> {
-        self.check_fence(unit).and_then(|()| self.check_features(unit))
+    /// Returns the unit with these options. Refuses keys whose promise this cluster would not keep.
+    pub(super) fn checked_unit(
+        &self,
+        name: &UnitName,
+        options: Vec<UnitOption>,
+    ) -> Result<Arc<Unit>, ApiResponse> {
+        let unit = Unit::new(name.clone(), Arc::new(unit_body::file(name, options)?));
+        self.check_fence(&unit)?;
+        self.check_features(&unit)?;
+        Ok(Arc::new(unit))
     }
 
     fn check_features(&self, unit: &Unit) -> Result<(), ApiResponse> {
@@ -349,15 +348,18 @@ impl ApiHandler {
         subject: &str,
         knows: fn(Features) -> bool,
     ) -> Result<(), ApiResponse> {
+        self.refuse_old_machine(&format!("is too old for {subject}"), |it| !knows(it.features))
+    }
+
+    fn refuse_old_machine(
+        &self,
+        why: &str,
+        is_old: impl Fn(&MachineObject) -> bool,
+    ) -> Result<(), ApiResponse> {
         let older = self.view.read(|cluster| {
-            cluster.machines().values().find(|it| !knows(it.features)).map(|it| it.id.clone())
+            cluster.machines().values().find(|it| is_old(it)).map(|it| it.id.clone())
         });
-        older.map_or(Ok(()), |id| {
-            Err(ApiResponse::error(
-                409,
-                &format!("the machine {id} is too old for {subject}; update it"),
-            ))
-        })
+        older.map_or(Ok(()), |id| Err(conflict(&format!("the machine {id} {why}; update it"))))
     }
 
     fn check_fence(&self, unit: &Unit) -> Result<(), ApiResponse> {
@@ -369,17 +371,8 @@ impl ApiHandler {
         {
             return Err(bad_request("only a service that is no job can have `Fence=`"));
         }
-        let older = self.view.read(|cluster| {
-            let mut machines = cluster.machines().values();
-            machines
-                .find(|machine| machine.may_lead() && !machine.features.fences)
-                .map(|machine| machine.id.clone())
-        });
-        older.map_or(Ok(()), |id| {
-            Err(ApiResponse::error(
-                409,
-                &format!("the machine {id} may lead, and is too old for `Fence=`; update it"),
-            ))
+        self.refuse_old_machine("may lead, and is too old for `Fence=`", |machine| {
+            machine.may_lead() && !machine.features.fences
         })
     }
 
@@ -392,7 +385,7 @@ impl ApiHandler {
             if with_retries(|| document::read(&*keys, &path)).await?.is_none() {
                 let why =
                     format!("there is no secret `{name}`; `corebox secret set {name}` stores it");
-                return Err(ApiResponse::error(409, &why));
+                return Err(conflict(&why));
             }
         }
         Ok(())
@@ -481,6 +474,10 @@ pub(super) fn bad_request(message: &str) -> ApiResponse {
     ApiResponse::error(400, message)
 }
 
+pub(super) fn conflict(message: &str) -> ApiResponse {
+    ApiResponse::error(409, message)
+}
+
 fn unit_not_found() -> ApiResponse {
     ApiResponse::error(404, "unit does not exist")
 }
@@ -507,6 +504,12 @@ fn store_failed(failure: &KeysFailure) -> ApiResponse {
             500,
             &format!("the registry could not be written: {}", chain(failure)),
         ),
+    }
+}
+
+impl From<NameError> for ApiResponse {
+    fn from(error: NameError) -> Self {
+        bad_request(&error.to_string())
     }
 }
 

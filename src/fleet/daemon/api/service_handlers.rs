@@ -6,9 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::daemon::api::handlers::{
-    ApiHandler, ApiRequest, ApiResponse, HandlerResult, bad_request, with_retries,
+    ApiHandler, ApiRequest, ApiResponse, HandlerResult, bad_request, conflict, with_retries,
 };
-use crate::daemon::api::unit_body;
 use crate::daemon::cluster::Cluster;
 use crate::daemon::data::rules::Standing;
 use crate::daemon::job::Unit;
@@ -45,7 +44,7 @@ impl ApiHandler {
 
     pub(super) async fn deploy(&self, name: &str, request: &ApiRequest) -> HandlerResult {
         let Deploy { options, hold, fallback, is_done } = decode(request)?;
-        let name = UnitName::parse(name).map_err(|error| bad_request(&error.to_string()))?;
+        let name = UnitName::parse(name)?;
         let unit = self.deployable(&name, options).await?;
         let fallback =
             if fallback.is_empty() { None } else { Some(self.deployable(&name, fallback).await?) };
@@ -68,10 +67,7 @@ impl ApiHandler {
         name: &UnitName,
         options: Vec<UnitOption>,
     ) -> Result<Arc<Unit>, ApiResponse> {
-        let file = unit_body::file(name, options)?;
-        let unit = Arc::new(Unit::new(name.clone(), Arc::new(file)));
-
-        self.check_promises(&unit)?;
+        let unit = self.checked_unit(name, options)?;
         if name.is_template() {
             self.check_secrets(&unit.instance(1)).await?;
         } else {
@@ -108,7 +104,7 @@ impl ApiHandler {
                     .map(|service| (service.record.clone(), service.index));
                 let release = make(cluster).and_then(|release| {
                     let obstacle = trial::data_obstacle(cluster, name, &release);
-                    obstacle.map_or(Ok(release), |why| Err(ApiResponse::error(409, &why)))
+                    obstacle.map_or(Ok(release), |why| Err(conflict(&why)))
                 });
                 (release, before, cluster.job(key).is_some())
             });
@@ -152,7 +148,7 @@ impl ApiHandler {
             }
             tokio::time::sleep(CONFLICT_DELAY).await;
         }
-        Err(ApiResponse::error(409, "the service changes all the time; try again"))
+        Err(conflict("the service changes all the time; try again"))
     }
 
     /// Removes the text of a version that has left the history, and its image unless another version has that.
@@ -182,7 +178,7 @@ pub(super) fn decode<T: serde::de::DeserializeOwned>(
 impl From<Refusal> for ApiResponse {
     fn from(refusal: Refusal) -> Self {
         tracing::debug!(%refusal, "service change refused");
-        Self::error(409, &refusal.to_string())
+        conflict(&refusal.to_string())
     }
 }
 

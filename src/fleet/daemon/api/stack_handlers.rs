@@ -1,16 +1,13 @@
 //! Handlers of the routes that the deploy of a stack needs: locks, images, and the check of all its services.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use crate::daemon::api::handlers::{
-    ApiHandler, ApiRequest, ApiResponse, HandlerResult, bad_request, with_retries,
+    ApiHandler, ApiRequest, ApiResponse, HandlerResult, bad_request, conflict, with_retries,
 };
 use crate::daemon::api::service_handlers::decode;
-use crate::daemon::api::unit_body;
 use crate::daemon::cluster::Cluster;
 use crate::daemon::isolation::range;
-use crate::daemon::job::Unit;
 use crate::daemon::services::{runs, trial};
 use fleet_api::wire::events::printable;
 use fleet_api::wire::image::{self, PinRequest};
@@ -28,9 +25,7 @@ impl ApiHandler {
             self.view().read(|cluster| {
                 let mut all = runs::one_offs(cluster).map(|member| member.unit);
                 let user = all.find(|unit| unit.data().any(|own| data::overlaps(own, &name)));
-                user.map_or(Ok(()), |unit| {
-                    Err(ApiResponse::error(409, &one_off::obstacle(unit.name.as_str())))
-                })
+                user.map_or(Ok(()), |unit| Err(conflict(&one_off::obstacle(unit.name.as_str()))))
             })?;
         }
 
@@ -49,7 +44,7 @@ impl ApiHandler {
         };
         let author = Some(printable(&other.by)).filter(|name| !name.is_empty());
         let author = author.map_or_default(|name| format!(", by {name}"));
-        Err(ApiResponse::error(409, &format!("another {what} runs{author}")))
+        Err(conflict(&format!("another {what} runs{author}")))
     }
 
     pub(super) async fn unlock(&self, key: &str, request: &ApiRequest) -> HandlerResult {
@@ -59,7 +54,7 @@ impl ApiHandler {
     }
 
     pub(super) async fn pin_image(&self, name: &str, request: &ApiRequest) -> HandlerResult {
-        let name = UnitName::parse(name).map_err(|error| bad_request(&error.to_string()))?;
+        let name = UnitName::parse(name)?;
         let PinRequest { essence, pin } = decode_small(request)?;
         if !pin.reference.is_empty() && image::digest_of(&pin.reference).is_none() {
             return Err(bad_request("the reference is not `REPOSITORY@sha256:DIGITS`"));
@@ -73,11 +68,7 @@ impl ApiHandler {
         let Trial { destroyed, kept, deployed, homes } = decode(request)?;
         let mut units = Vec::new();
         for (name, options) in deployed {
-            let name = UnitName::parse(&name).map_err(|error| bad_request(&error.to_string()))?;
-            let file = unit_body::file(&name, options)?;
-            let unit = Unit::new(name, Arc::new(file));
-            self.check_promises(&unit)?;
-            units.push(Arc::new(unit));
+            units.push(self.checked_unit(&UnitName::parse(&name)?, options)?);
         }
 
         if let Some(unit) = units.iter().find(|unit| unit.is_isolated()) {
@@ -93,12 +84,12 @@ impl ApiHandler {
 
             let keys = self.registry().keys();
             if let Some(why) = with_retries(|| range::obstacle(&*keys)).await? {
-                return Err(ApiResponse::error(409, &format!("{}: {why}", unit.name)));
+                return Err(conflict(&format!("{}: {why}", unit.name)));
             }
         }
 
         let tried = trial::run(self.view().read(Cluster::clone), &destroyed, &homes, &kept, &units);
-        tried.map_err(|why| ApiResponse::error(409, &why))?;
+        tried.map_err(|why| conflict(&why))?;
         Ok(ApiResponse::empty(204))
     }
 }
