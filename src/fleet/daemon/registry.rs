@@ -82,8 +82,8 @@ impl RegistryClient {
     pub async fn settle_data(&self, unit: &Unit, machine: &str) -> WriteResult {
         for name in unit.data() {
             if self.view.read(|cluster| cluster.data().get(name).is_none_or(|id| id != machine)) {
-                let home = Write::set(to_json(&Home { machine: machine.to_owned() }));
-                self.write(&Key::Data(name.to_owned()), home.expecting(Expect::Absent)).await?;
+                let home = to_json(&Home { machine: machine.to_owned() });
+                self.swap(&Key::Data(name.to_owned()), home, None).await?;
             }
         }
         Ok(())
@@ -218,10 +218,7 @@ impl RegistryClient {
     }
 
     pub async fn has_feed(&self, machine: &str) -> Result<bool, KeysFailure> {
-        match self.keys.get(&self.paths.feed(machine), Read::QUORUM).await {
-            Err(failure) if failure.is(Code::KeyNotFound) => Ok(false),
-            answer => answer.map(|_| true),
-        }
+        Ok(rpc::document::read(&*self.keys, &self.paths.feed(machine)).await?.is_some())
     }
 
     /// Writes or removes the feed of a machine.
@@ -303,8 +300,7 @@ impl RegistryClient {
         if let Some(unit) = self.view.read(|cluster| cluster.job(unit)?.unit.clone()) {
             self.settle_data(&unit, machine).await?;
         }
-        self.write(&Key::JobTarget(unit.to_owned()), Write::set(machine).expecting(Expect::Absent))
-            .await
+        self.swap(&Key::JobTarget(unit.to_owned()), machine.to_owned(), None).await
     }
 
     /// Removes a unit from a machine, if it is assigned to it.

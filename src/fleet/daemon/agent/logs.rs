@@ -22,9 +22,8 @@ use base::net::Io;
 use fleet_api::wire::UnitName;
 use fleet_api::wire::logs::{ALIVE_INTERVAL, Line, Query, Reply, plain, read_line};
 use fleet_api::wire::stack::CONTAINER;
-use rpc::keys::Read;
+use rpc::document;
 use rpc::wire::calls::Rank;
-use rpc::wire::keys_v2::Code;
 
 /// Admins at once, and as many others. Each has a journalctl.
 const READERS_MAX: usize = 32;
@@ -167,18 +166,11 @@ impl Logs {
         for name in std::mem::take(&mut query.units) {
             let name = UnitName::parse(&name).map_err(io::Error::other)?;
             for own in [Some(name.clone()), name.template()].into_iter().flatten() {
-                match self
-                    .registry
-                    .keys()
-                    .get(&self.registry.paths().job(own.as_str()), Read::QUORUM)
-                    .await
-                {
-                    Ok(_) => {
-                        query.units.push(name.to_string());
-                        break;
-                    }
-                    Err(failure) if failure.is(Code::KeyNotFound) => {}
-                    Err(failure) => return Err(io::Error::other(failure)),
+                let path = self.registry.paths().job(own.as_str());
+                let found = document::read(&*self.registry.keys(), &path).await;
+                if found.map_err(io::Error::other)?.is_some() {
+                    query.units.push(name.to_string());
+                    break;
                 }
             }
         }

@@ -19,8 +19,8 @@ use base::url::{Origin, Url};
 use fleet_api::client::FleetClient;
 use fleet_api::wire::RegistryPaths;
 use fleet_api::wire::api::SOCKET;
-use rpc::keys::{Keys, Read};
-use rpc::wire::keys_v2::Code;
+use rpc::document;
+use rpc::keys::Keys;
 
 /// Reads the registry within `deadline`, and returns a client of an API on it that lives as long as `tasks`.
 pub async fn client(
@@ -30,11 +30,7 @@ pub async fn client(
     tasks: &Tasks,
 ) -> io::Result<FleetClient> {
     // The view would retry for ever, and hide the reason.
-    if let Err(failure) = keys.get(paths.root(), Read::QUORUM).await
-        && !failure.is(Code::KeyNotFound)
-    {
-        return Err(io::Error::other(failure));
-    }
+    document::read(&*keys, paths.root()).await.map_err(io::Error::other)?;
     let view = ClusterView::follow(keys.clone(), &paths, Duration::ZERO, tasks);
     view.set_present(true);
     tokio::time::timeout(deadline, view.health().wait_for(Health::live))

@@ -137,11 +137,7 @@ impl Chronicler {
     }
 
     async fn read(&self) -> Result<Facts, KeysFailure> {
-        let keys = document::list(&*self.registry.keys(), &self.registry.paths().facts()).await?;
-        let parsed = keys
-            .into_iter()
-            .filter_map(|(name, node)| Some((name, serde_json::from_str(&node.value?).ok()?)));
-        Ok(parsed.collect())
+        document::all_parsed(&*self.registry.keys(), &self.registry.paths().facts()).await
     }
 
     /// Makes events of the notices, and removes them.

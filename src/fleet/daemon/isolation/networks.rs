@@ -24,7 +24,7 @@ use base::tasks::Tasks;
 use base::url::Url;
 use fleet_api::wire::ServiceOptions;
 use fleet_api::wire::isolation::{BRIDGE, reachable_ports};
-use rpc::keys::{Keys, KeysFailure, Write};
+use rpc::keys::{Keys, Write};
 use rpc::members_http::{Member, MembersClient};
 use rpc::mirror;
 use rpc::wire::keys_v2::Code;
@@ -204,9 +204,7 @@ impl Networks {
             Ok(index) => ledger.wrote(index, claims),
             Err(why) => {
                 tracing::debug!(%why, "isolated addresses not claimed; retrying");
-                let is_refused =
-                    matches!(&why, KeysFailure::Refused(error) if error.is(Code::Unauthorized));
-                ledger.failed(why.to_string(), is_refused);
+                ledger.failed(why.to_string(), why.is(Code::Unauthorized));
                 return false;
             }
         }
