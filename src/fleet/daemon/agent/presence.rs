@@ -42,7 +42,7 @@ enum PresenceError {
     )]
     DuplicateId { id: String, address: String },
     #[error(transparent)]
-    Store(KeysFailure),
+    Store(#[from] KeysFailure),
     #[error("no answer in time")]
     Timeout,
 }
@@ -103,8 +103,8 @@ impl Presence {
             self.take_vitals(vitals.borrow().clone());
             let wait = match self.register_in_time().await {
                 Ok(()) => {
-                    store_backoff = Backoff::new(STORE_RETRY_MIN, STORE_RETRY_MAX);
-                    id_backoff = Backoff::new(ID_RETRY_MIN, ID_RETRY_MAX);
+                    store_backoff.reset();
+                    id_backoff.reset();
                     failures = 0;
                     last_renewal = Instant::now();
                     self.view.set_present(true);
@@ -165,14 +165,9 @@ impl Presence {
     async fn register(&mut self) -> Result<(), PresenceError> {
         let vitals = self.vitals.as_ref().map(|(vitals, _)| vitals.clone());
         let copies = self.copies.borrow_and_update().clone();
-        let saved = self.registry.save_room(&self.me, vitals, copies, self.ttl).await;
-        saved.map_err(PresenceError::Store)?;
+        self.registry.save_room(&self.me, vitals, copies, self.ttl).await?;
         if self.registered {
-            return self
-                .registry
-                .renew_presence(&self.me, self.ttl)
-                .await
-                .map_err(PresenceError::Store);
+            return Ok(self.registry.renew_presence(&self.me, self.ttl).await?);
         }
         match self.registry.register(&self.me, self.ttl, Expect::Absent).await {
             Ok(()) => {
@@ -190,7 +185,7 @@ impl Presence {
 
     /// Takes over the key of an earlier run, but not that of another machine.
     async fn take_over(&mut self) -> Result<(), PresenceError> {
-        let found = self.registry.presence(&self.me.id).await.map_err(PresenceError::Store)?;
+        let found = self.registry.presence(&self.me.id).await?;
         let Some((other, index)) = found else { return self.write(Expect::Absent).await };
         let same_place = !other.public_ip.is_empty() && other.public_ip == self.me.public_ip;
         let written = MachineObject {
@@ -206,7 +201,7 @@ impl Presence {
     }
 
     async fn write(&mut self, expect: Expect) -> Result<(), PresenceError> {
-        self.registry.register(&self.me, self.ttl, expect).await.map_err(PresenceError::Store)?;
+        self.registry.register(&self.me, self.ttl, expect).await?;
         self.registered = true;
         Ok(())
     }

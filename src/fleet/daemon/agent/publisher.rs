@@ -124,7 +124,7 @@ impl Publisher {
             let mut wake = Instant::now() + if changes.is_some() { self.ttl } else { RETRY_DELAY };
             if health.borrow_and_update().live() {
                 if let Err(error) = self.publish().await {
-                    tracing::debug!(why = %error, "states not published; retrying");
+                    tracing::debug!(why = %chain(&error), "states not published; retrying");
                     tokio::time::sleep(RETRY_DELAY).await;
                     continue;
                 }
@@ -212,7 +212,7 @@ impl Publisher {
         };
         let states = tokio::select! {
             biased;
-            read = read => read.map_err(|source| PublishError::States { source })?,
+            read = read => read?,
             never = renew => never,
         };
         self.dirty.clear();
@@ -279,10 +279,10 @@ impl Publisher {
             let update = match written {
                 // A worker is refused the state of a unit that it is about to lose. The others must not expire.
                 Err(source) if source.is(Code::Unauthorized) => {
-                    refusal = Err(PublishError::Store { source });
+                    refusal = Err(PublishError::Store(source));
                     continue;
                 }
-                written => written.map_err(|source| PublishError::Store { source })?,
+                written => written?,
             };
             if let Some((loaded, state)) = update.loaded {
                 let renew_at =
@@ -348,19 +348,12 @@ impl StateUpdate {
 }
 
 /// States were not published.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 enum PublishError {
-    States { source: SystemdError },
-    Store { source: KeysFailure },
-}
-
-impl std::fmt::Display for PublishError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::States { source } => f.write_str(&chain(source)),
-            Self::Store { source } => f.write_str(&chain(source)),
-        }
-    }
+    #[error(transparent)]
+    States(#[from] SystemdError),
+    #[error(transparent)]
+    Store(#[from] KeysFailure),
 }
 
 async fn next(changes: &mut Option<Changes>) -> Option<Change> {
