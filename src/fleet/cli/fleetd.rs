@@ -140,12 +140,10 @@ fn run_applet(matches: &ArgMatches) -> Exit {
 /// Reads the settings. The default file may be missing, but not a file from `--config`.
 fn load(file: Option<&Path>) -> Result<(Config, Vec<String>), StartError> {
     let path = file.unwrap_or(Path::new(config::FILE));
-    let text = match read(path) {
+    let text = match read(path).and_then(|bytes| decode(&bytes)) {
         Err(error) if file.is_none() && error.kind() == io::ErrorKind::NotFound => None,
         Err(source) => return Err(StartError::File { path: path.to_owned(), source }),
-        Ok(bytes) => Some(
-            decode(&bytes).map_err(|source| StartError::File { path: path.to_owned(), source })?,
-        ),
+        Ok(text) => Some(text),
     };
     let name = path.display().to_string();
     let variables: BTreeMap<String, String> = config::variables()

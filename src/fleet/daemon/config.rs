@@ -369,17 +369,18 @@ fn build(
             .unwrap_or(FEEDS_ABOVE),
         port: port(&get)?,
     };
-    let grpc = grpc.then_some(
-        "`enable_grpc=true` has no effect: units are kept in the store, which is as fast here",
-    );
-    let watches = no_watches
-        .then_some("`disable_watches=true` has no effect: one watch feeds the whole daemon");
-    let keys =
-        verifies.then_some("`verify_units` is deprecated and has no effect").into_iter().chain(
-            get("authorized_keys_file")
-                .map(|_| "`authorized_keys_file` is deprecated and has no effect"),
-        );
-    warnings.0.extend(grpc.into_iter().chain(watches).chain(keys).map(str::to_owned));
+    let has_keys = get("authorized_keys_file").is_some();
+    for (is_set, warning) in [
+        (
+            grpc,
+            "`enable_grpc=true` has no effect: units are kept in the store, which is as fast here",
+        ),
+        (no_watches, "`disable_watches=true` has no effect: one watch feeds the whole daemon"),
+        (verifies, "`verify_units` is deprecated and has no effect"),
+        (has_keys, "`authorized_keys_file` is deprecated and has no effect"),
+    ] {
+        warnings.0.extend(is_set.then(|| warning.to_owned()));
+    }
     Ok((config, warnings.0))
 }
 
