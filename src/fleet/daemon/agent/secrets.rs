@@ -102,26 +102,20 @@ impl SecretFolder {
 
     /// Writes their present values.
     pub async fn fetch(&self, unit: &str, keys: &dyn Keys) -> Result<(), SecretError> {
+        let folder = self.values.join(unit);
+        let write =
+            |file: &Path, value: &[u8]| durable_file::replace(file, value, Attributes::mode(0o600));
         let mut logins = Vec::new();
         for name in &self.declared(unit) {
             let value = keys
                 .secret(name)
                 .await
                 .map_err(|source| SecretError::Fetch { name: name.clone(), source })?;
-            durable_file::replace(
-                &self.values.join(unit).join(name),
-                &value,
-                Attributes::mode(0o600),
-            )?;
+            write(&folder.join(name), &value)?;
             logins.extend(name.starts_with(login::PREFIX).then_some(value));
         }
         if !logins.is_empty() {
-            let file = self.values.join(unit).join(LOGINS).join("config.json");
-            durable_file::replace(
-                &file,
-                login::joined(&logins).as_bytes(),
-                Attributes::mode(0o600),
-            )?;
+            write(&folder.join(LOGINS).join("config.json"), login::joined(&logins).as_bytes())?;
         }
         Ok(())
     }
