@@ -278,21 +278,17 @@ impl Daemon {
         let address =
             config.public_ip.clone().map_or_else(|| context.address.clone(), fixed_address);
         let copies = DataFolder::below(&context.run_folder).follow_report(&registration);
-        let presence =
-            Presence::new(me.clone(), registry.clone(), view.clone(), config.agent_ttl, copies);
+        let presence = Presence::new(me.clone(), registry.clone(), config.agent_ttl, copies);
         let (conditions, vitals) = (context.conditions.clone(), context.vitals.clone());
         registration
             .spawn("presence", |stop| presence.run(address.clone(), conditions, vitals, stop));
         if !config.disable_engine {
             start_leader(config, context, &registry, &tasks);
         }
-        let drained = view.clone();
         let writer = registry.clone();
         let machine_id = me.id.clone();
         let boot_id = context.boot_id.clone();
-        tasks.spawn("drain", |stop| {
-            drain::end_after_reboot(drained, writer, machine_id, boot_id, stop)
-        });
+        tasks.spawn("drain", |stop| drain::end_after_reboot(writer, machine_id, boot_id, stop));
         let (loaded_units, agent) =
             start_agent(config, context, &me, &registry, address, (&tasks, &registration));
         if let Some(net) = context.store_net.as_ref().filter(|_| me.features.calls) {
@@ -302,12 +298,9 @@ impl Daemon {
                 Callee { keys: registry.keys(), net, machine: me.id.clone(), topic: Topic::Logs };
             callee.answer(&tasks, move |io, rank| logs.clone().serve(io, rank));
         }
-        let api = Arc::new(ApiHandler::new(view.clone(), registry.clone(), config.token_limit));
-        let watched = view.clone();
-        let servers = config.etcd_servers.join(", ");
-        tasks.spawn_until_stopped("store-warning", async move {
-            warn_if_unavailable(&watched, &servers).await;
-        });
+        let api = Arc::new(ApiHandler::new(registry.clone(), config.token_limit));
+        let warning = warn_if_unavailable(view.clone(), config.etcd_servers.join(", "));
+        tasks.spawn_until_stopped("store-warning", warning);
         Self { me, view, registry, api, loaded_units, agent, tasks, registration }
     }
 
@@ -428,18 +421,14 @@ fn features(config: &Config, context: &Context) -> Features {
 
 /// Starts the tasks that work while this machine is the leader.
 fn start_leader(config: &Config, context: &Context, registry: &RegistryClient, tasks: &Tasks) {
-    let (id, view) = (&context.machine_id, registry.view());
+    let id = &context.machine_id;
     let (decided, decisions) = mpsc::channel(chronicle::DECISIONS_MAX);
     let engine = Engine::new(id, registry.clone(), context.clock.clone(), config, decided);
     tasks.spawn("engine", |stop| engine.run(stop));
-    tasks
-        .spawn_until_stopped("vanished", vanished::run(view.clone(), registry.clone(), id.clone()));
-    let collecting = collector::run(view, registry.clone(), context.directory.clone(), id.clone());
+    tasks.spawn_until_stopped("vanished", vanished::run(registry.clone(), id.clone()));
+    let collecting = collector::run(registry.clone(), context.directory.clone(), id.clone());
     tasks.spawn_until_stopped("collector", collecting);
-    tasks.spawn_until_stopped(
-        "range",
-        range::announce(registry.view(), registry.keys(), id.clone()),
-    );
+    tasks.spawn_until_stopped("range", range::announce(registry.clone(), id.clone()));
     let chronicler = Chronicler {
         machine: id.clone(),
         registry: registry.clone(),
@@ -534,7 +523,7 @@ fn start_agent(
 }
 
 /// Warns if the store is still unavailable a short time after the start.
-async fn warn_if_unavailable(view: &ClusterView, servers: &str) {
+async fn warn_if_unavailable(view: Arc<ClusterView>, servers: String) {
     let mut health = view.health();
     if tokio::time::timeout(STOP_GRACE, health.wait_for(|health| health.up_to_date)).await.is_err()
     {

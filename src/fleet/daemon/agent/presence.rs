@@ -67,14 +67,13 @@ impl Presence {
     pub fn new(
         me: MachineObject,
         registry: RegistryClient,
-        view: Arc<ClusterView>,
         ttl: Duration,
         copies: watch::Receiver<Option<Copies>>,
     ) -> Self {
         Self {
             me,
+            view: registry.view(),
             registry,
-            view,
             ttl,
             registered: false,
             maybe_registered: false,

@@ -36,7 +36,7 @@ pub async fn client(
     tokio::time::timeout(deadline, view.health().wait_for(Health::live))
         .await?
         .map_err(io::Error::other)?;
-    let handler = ApiHandler::new(view.clone(), RegistryClient::new(keys, paths, view), u16::MAX);
+    let handler = ApiHandler::new(RegistryClient::new(keys, paths, view), u16::MAX);
     let net = Arc::new(MemoryNet::default());
     let incoming = net.bind(&Address::Unix(SOCKET.into())).await?;
     listen::serve(

@@ -107,8 +107,8 @@ pub struct ApiHandler {
 
 impl ApiHandler {
     /// Returns a handler with `page_items` on each page.
-    pub fn new(view: Arc<ClusterView>, registry: RegistryClient, page_items: u16) -> Self {
-        Self { view, registry, page_items, stopping: Arc::default() }
+    pub fn new(registry: RegistryClient, page_items: u16) -> Self {
+        Self { view: registry.view(), registry, page_items, stopping: Arc::default() }
     }
 
     /// Returns the shared view of the cluster.

@@ -14,7 +14,6 @@ use tokio::time::Instant;
 use crate::daemon::cluster::{Cluster, StoredFile};
 use crate::daemon::registry::{RegistryClient, WriteResult};
 use crate::daemon::services::directory::{Directory, Entry, Place};
-use crate::daemon::view::ClusterView;
 use fleet_api::wire::{UnitFile, UnitHash};
 
 /// Interval between two collections.
@@ -62,12 +61,8 @@ impl UnusedFiles {
 }
 
 /// Collects while `machine` is the leader. Never returns.
-pub async fn run(
-    view: Arc<ClusterView>,
-    registry: RegistryClient,
-    directory: Arc<Directory>,
-    machine: String,
-) {
+pub async fn run(registry: RegistryClient, directory: Arc<Directory>, machine: String) {
+    let view = registry.view();
     let mut unused = UnusedFiles::default();
     let mut suspects = BTreeSet::new();
     loop {

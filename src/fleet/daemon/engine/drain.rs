@@ -20,7 +20,7 @@ use crate::daemon::job::Unit;
 use crate::daemon::placements::Placements;
 use crate::daemon::registry::RegistryClient;
 use crate::daemon::services::survey::Member;
-use crate::daemon::view::{ClusterView, Health};
+use crate::daemon::view::Health;
 use base::backoff::Backoff;
 use fleet_api::wire::api::MetadataChange;
 use fleet_api::wire::registry::{DRAIN, DRAIN_FOR_RESTART, Transit};
@@ -262,12 +262,12 @@ fn kind(unit: &str) -> &str {
 
 /// Ends the drain of this machine if it was for a reboot, and this is another boot.
 pub async fn end_after_reboot(
-    view: Arc<ClusterView>,
     registry: RegistryClient,
     machine: String,
     boot_id: String,
     stop: CancellationToken,
 ) {
+    let view = registry.view();
     let mut health = view.health();
     loop {
         tokio::select! {

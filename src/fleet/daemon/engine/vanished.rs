@@ -5,11 +5,9 @@
 //! clock of theirs. A directory is removed only while it is empty, so no registration is lost.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use crate::daemon::registry::{RegistryClient, WriteResult};
-use crate::daemon::view::ClusterView;
 use rpc::document;
 use rpc::keys::{Delete, Expect, Keys, Write};
 use rpc::wire::keys_v2::{Code, Node};
@@ -22,7 +20,8 @@ pub const ABSENCE_MAX: Duration = Duration::from_hours(30 * 24);
 const MARK: &str = "absent";
 
 /// Sweeps while `machine` is the leader. Never returns.
-pub async fn run(view: Arc<ClusterView>, registry: RegistryClient, machine: String) {
+pub async fn run(registry: RegistryClient, machine: String) {
+    let view = registry.view();
     let (keys, paths, mut leases) = (registry.keys(), registry.paths(), BTreeMap::new());
     loop {
         tokio::time::sleep(INTERVAL).await;

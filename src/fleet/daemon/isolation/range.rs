@@ -1,7 +1,6 @@
 //! The range of isolated containers in the store: its first use, and the networks that cannot carry it.
 
 use std::net::Ipv4Addr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
@@ -9,7 +8,7 @@ use serde_json::Value;
 use tokio::time::sleep;
 
 use crate::daemon::job::Unit;
-use crate::daemon::view::ClusterView;
+use crate::daemon::registry::RegistryClient;
 use rpc::document;
 use rpc::keys::{Expect, Keys, KeysFailure, Write};
 use rpc::wire::isolation::{BACKENDS, DEFAULT_RANGE, RANGE_KEY, parse_range, part_of};
@@ -21,7 +20,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const REFRESH_INTERVAL: Duration = Duration::from_mins(1);
 
 /// Creates the key while `machine` leads a cluster with an isolated unit. Never returns.
-pub async fn announce(view: Arc<ClusterView>, keys: Arc<dyn Keys>, machine: String) {
+pub async fn announce(registry: RegistryClient, machine: String) {
+    let (view, keys) = (registry.view(), registry.keys());
     loop {
         sleep(INTERVAL).await;
         let is_needed = view.is_led_by(&machine)
