@@ -432,6 +432,11 @@ impl Cluster {
         jobs.filter(|(_, job)| job.hash.is_some()).map(|(name, job)| (&**name, job))
     }
 
+    /// Returns the existing units whose files have arrived.
+    pub fn units(&self) -> impl Iterator<Item = &Arc<Unit>> {
+        self.jobs().filter_map(|(_, job)| job.unit.as_ref())
+    }
+
     /// Returns a unit, if it exists.
     pub fn job(&self, name: &str) -> Option<&Job> {
         self.jobs.get(name).filter(|job| job.hash.is_some())

@@ -78,8 +78,7 @@ pub(super) fn entities(cluster: &Cluster) -> Vec<Data> {
 /// Returns the units by the names of their data.
 fn users(cluster: &Cluster) -> BTreeMap<&str, Vec<String>> {
     let mut all = BTreeMap::<_, Vec<_>>::new();
-    let units = cluster.jobs().filter_map(|(_, job)| job.unit.as_ref());
-    for unit in units.filter(|unit| !unit.name.is_template()) {
+    for unit in cluster.units().filter(|unit| !unit.name.is_template()) {
         for name in unit.data() {
             all.entry(name).or_default().push(unit.name.to_string());
         }

@@ -259,9 +259,7 @@ impl Engine {
         else {
             return false;
         };
-        let has_unit = |rule: fn(&Unit) -> bool| {
-            cluster.jobs().any(|(_, job)| job.unit.as_deref().is_some_and(rule))
-        };
+        let has_unit = |rule: fn(&Unit) -> bool| cluster.units().any(|unit| rule(unit));
         let lacks_services = holder.room.is_none()
             && (machines.len() > self.feeds_above
                 || cluster.services().all().next().is_some()

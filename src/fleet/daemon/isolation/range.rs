@@ -7,7 +7,6 @@ use ipnet::Ipv4Net;
 use serde_json::Value;
 use tokio::time::sleep;
 
-use crate::daemon::job::Unit;
 use crate::daemon::registry::RegistryClient;
 use rpc::document;
 use rpc::keys::{Expect, Keys, KeysFailure, Write};
@@ -25,9 +24,7 @@ pub async fn announce(registry: RegistryClient, machine: String) {
     loop {
         sleep(INTERVAL).await;
         let is_needed = view.is_led_by(&machine)
-            && view.read(|cluster| {
-                cluster.jobs().any(|(_, job)| job.unit.as_deref().is_some_and(Unit::is_isolated))
-            });
+            && view.read(|cluster| cluster.units().any(|unit| unit.is_isolated()));
         if !is_needed {
             continue;
         }

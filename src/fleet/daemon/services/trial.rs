@@ -77,8 +77,7 @@ fn settle(cluster: &mut Cluster, homes: &BTreeMap<String, String>) -> Result<(),
     }
 
     let mut placements = Placements::with_transits(cluster);
-    let units = cluster.jobs().filter_map(|(_, job)| job.unit.as_ref());
-    for unit in units.filter(|unit| !unit.name.is_template()) {
+    for unit in cluster.units().filter(|unit| !unit.name.is_template()) {
         let Some(machine) = unit.data().find_map(|name| homes.get(name)) else { continue };
         match placements.fits(unit, machine) {
             // That unit follows too.
