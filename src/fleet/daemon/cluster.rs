@@ -152,6 +152,11 @@ impl Cluster {
         self.put(&path, value, 0);
     }
 
+    /// The same for a JSON value.
+    pub fn assume_json(&mut self, key: &Key, value: &impl serde::Serialize) {
+        self.assume(key, Some(&serde_json::json!(value).to_string()));
+    }
+
     /// Applies the removal of a unit.
     pub fn record_destroy(&mut self, unit: &str, index: u64) -> Impact {
         let owned = || unit.to_owned();
@@ -597,38 +602,36 @@ pub(crate) mod build {
 
     pub(crate) fn machine(cluster: &mut Cluster, id: &str, metadata: &[(&str, &str)]) {
         let metadata = metadata.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
-        put(cluster, &Key::Room(id.into()), Some(r#"{"Memory":0,"MilliCPUs":0,"Stacks":true}"#));
+        cluster.assume(&Key::Room(id.into()), Some(r#"{"Memory":0,"MilliCPUs":0,"Stacks":true}"#));
         let object = MachineObject { id: id.into(), metadata, ..MachineObject::default() };
-        put(cluster, &Key::Machine(id.into()), Some(&serde_json::to_string(&object).unwrap()));
+        cluster.assume_json(&Key::Machine(id.into()), &object);
     }
 
     /// Fills the disk of a machine.
     pub(crate) fn full_disk(cluster: &mut Cluster, id: &str) {
         let room = r#"{"Memory":0,"MilliCPUs":0,"Conditions":{"fullDisks":[{"path":"/","bytesPercent":97}]}}"#;
-        put(cluster, &Key::Room(id.into()), Some(room));
+        cluster.assume(&Key::Room(id.into()), Some(room));
     }
 
     /// Adds a launched unit with these lines in `[X-Fleet]`.
     pub(crate) fn unit(cluster: &mut Cluster, name: &str, fleet: &str) -> UnitHash {
         let text = format!("[Service]\nExecStart=/bin/true\n[X-Fleet]\n{fleet}\n");
         let file = UnitFile::parse(&text).unwrap();
-        let raw = serde_json::to_string(&UnitObject { raw: file.canonical() }).unwrap();
-        put(cluster, &Key::Unit(file.hash()), Some(&raw));
+        cluster.assume_json(&Key::Unit(file.hash()), &UnitObject { raw: file.canonical() });
         let object = JobObject { name: name.into(), unit_hash: file.hash() };
-        let object = serde_json::to_string(&object).unwrap();
-        put(cluster, &Key::JobObject(name.into()), Some(&object));
+        cluster.assume_json(&Key::JobObject(name.into()), &object);
         target_state(cluster, name, JobState::Launched);
         file.hash()
     }
 
     /// Sets the desired state of a unit.
     pub(crate) fn target_state(cluster: &mut Cluster, name: &str, state: JobState) {
-        put(cluster, &Key::JobTargetState(name.into()), Some(state.as_str()));
+        cluster.assume(&Key::JobTargetState(name.into()), Some(state.as_str()));
     }
 
     /// Sets the machine of a unit.
     pub(crate) fn target(cluster: &mut Cluster, name: &str, machine: Option<&str>) {
-        put(cluster, &Key::JobTarget(name.into()), machine);
+        cluster.assume(&Key::JobTarget(name.into()), machine);
     }
 
     /// Sets the state of a unit on a machine.
@@ -639,12 +642,7 @@ pub(crate) mod build {
             ..StateObject::default()
         });
         let key = Key::State { unit: unit.into(), machine: machine.into() };
-        put(cluster, &key, state.map(|state| serde_json::to_string(&state).unwrap()).as_deref());
-    }
-
-    /// Writes a registry entry.
-    pub(crate) fn put(cluster: &mut Cluster, key: &Key, value: Option<&str>) {
-        cluster.assume(key, value);
+        cluster.assume(&key, state.map(|state| serde_json::to_string(&state).unwrap()).as_deref());
     }
 }
 
@@ -668,7 +666,7 @@ mod tests {
         for order in [[0, 1], [1, 0]] {
             let mut cluster = Cluster::default();
             for at in order {
-                build::put(&mut cluster, &keys[at].0, Some(&keys[at].1));
+                cluster.assume(&keys[at].0, Some(&keys[at].1));
             }
             assert!(cluster.job("a.service").unwrap().is_global());
         }
@@ -708,9 +706,9 @@ mod tests {
         assert_eq!(current(&cluster), JobState::Inactive);
         build::state(&mut cluster, "a.service", "m1", Some("inactive"));
         assert_eq!(current(&cluster), JobState::Loaded);
-        build::put(&mut cluster, &Key::JobHeartbeat("a.service".into()), Some("m2"));
+        cluster.assume(&Key::JobHeartbeat("a.service".into()), Some("m2"));
         assert_eq!(current(&cluster), JobState::Loaded);
-        build::put(&mut cluster, &Key::JobHeartbeat("a.service".into()), Some("m1"));
+        cluster.assume(&Key::JobHeartbeat("a.service".into()), Some("m1"));
         assert_eq!(current(&cluster), JobState::Launched);
     }
 

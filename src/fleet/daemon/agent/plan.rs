@@ -162,26 +162,17 @@ mod tests {
     }
 
     fn desired_units(units: &[(&str, &str, bool)]) -> DesiredUnits {
-        let one = |(name, text, launched): &(&str, &str, bool)| {
-            (
-                (*name).to_owned(),
-                DesiredUnit {
-                    unit: unit(name, text),
-                    launched: *launched,
-                    is_hidden: false,
-                    image: None,
-                },
-            )
+        let one = |&(name, text, launched): &(&str, &str, bool)| {
+            let unit = unit(name, text);
+            (name.to_owned(), DesiredUnit { unit, launched, is_hidden: false, image: None })
         };
         DesiredUnits { units: units.iter().map(one).collect(), ..DesiredUnits::default() }
     }
 
     fn loaded(units: &[(&str, &str, bool)]) -> BTreeMap<String, LoadedUnit> {
-        let one = |(name, text, launched): &(&str, &str, bool)| {
-            (
-                (*name).to_owned(),
-                LoadedUnit { hash: unit(name, text).hash, launched: *launched, has_started: false },
-            )
+        let one = |&(name, text, launched): &(&str, &str, bool)| {
+            let hash = unit(name, text).hash;
+            (name.to_owned(), LoadedUnit { hash, launched, has_started: false })
         };
         units.iter().map(one).collect()
     }

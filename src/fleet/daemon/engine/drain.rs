@@ -321,7 +321,7 @@ mod tests {
 
     fn drain(cluster: &mut Cluster, reason: &str) {
         let key = Key::Metadata { machine: "m1".into(), key: DRAIN.into() };
-        build::put(cluster, &key, Some(reason));
+        cluster.assume(&key, Some(reason));
     }
 
     /// Returns the units that leave now.
@@ -331,7 +331,7 @@ mod tests {
         for order in orders {
             if let Order::Transit(unit, transit) = order {
                 let value = transit.map(|transit| serde_json::json!(transit).to_string());
-                build::put(cluster, &Key::Transit(unit), value.as_deref());
+                cluster.assume(&Key::Transit(unit), value.as_deref());
             } else {
                 assert_matches!(order, Order::Halt(..));
                 self::drain(cluster, "");

@@ -316,7 +316,7 @@ mod tests {
         let units = [("e@1.service", one), ("e@2.service", one), ("e@3.service", one)];
         let mut cluster = cluster(&["m1", "m2", "m3", "m4"], &units);
         settle(&mut cluster);
-        build::put(&mut cluster, &fleet_api::wire::Key::Machine("m2".into()), None);
+        cluster.assume(&fleet_api::wire::Key::Machine("m2".into()), None);
         assert_eq!(
             decide(&cluster, AbsentMachines::MayReturn),
             [],
@@ -352,7 +352,7 @@ mod tests {
         let mut cluster = cluster(&["m1", "m2"], &units);
         let want = [("a-ping.service", "m1"), ("b-pong.service", "m1")];
         assert_eq!(settle(&mut cluster), places(&want));
-        build::put(&mut cluster, &fleet_api::wire::Key::Machine("m1".into()), None);
+        cluster.assume(&fleet_api::wire::Key::Machine("m1".into()), None);
         let want = [("a-ping.service", "m2"), ("b-pong.service", "m2")];
         assert_eq!(settle(&mut cluster), places(&want));
     }
@@ -428,8 +428,7 @@ mod tests {
     #[test]
     fn template_and_unit_without_a_file_are_not_placed() {
         let mut cluster = cluster(&["m1"], &[("a@.service", "")]);
-        build::put(
-            &mut cluster,
+        cluster.assume(
             &fleet_api::wire::Key::JobObject("b.service".into()),
             Some(&format!(r#"{{"Name":"b.service","UnitHash":[{}]}}"#, ["9"; 20].join(","))),
         );
@@ -459,8 +458,8 @@ mod tests {
                 let round = Round { checked_revision: cluster.revision(), ..Round::full(AbsentMachines::Dead) };
                 match kind {
                     0 => build::machine(&mut cluster, &machine, &[]),
-                    1 => build::put(&mut cluster, &fleet_api::wire::Key::Machine(machine), None),
-                    2 => build::put(&mut cluster, &fleet_api::wire::Key::JobObject(unit), None),
+                    1 => cluster.assume(&fleet_api::wire::Key::Machine(machine), None),
+                    2 => cluster.assume(&fleet_api::wire::Key::JobObject(unit), None),
                     _ => drop(build::unit(&mut cluster, &unit, &fleet)),
                 }
                 prop_assert_eq!(super::decide(&cluster, &round), decide(&cluster, AbsentMachines::Dead));

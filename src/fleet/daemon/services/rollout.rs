@@ -473,13 +473,11 @@ mod tests {
         let mut cluster = Cluster::default();
         let hash = build::unit(&mut cluster, SHOP, text);
         let raw = cluster.job(SHOP).unwrap().unit.as_ref().unwrap().file.canonical();
-        let file = serde_json::to_string(&UnitObject { raw }).unwrap();
-        build::put(&mut cluster, &Key::Version { unit: SHOP.into(), hash }, Some(&file));
+        cluster.assume_json(&Key::Version { unit: SHOP.into(), hash }, &UnitObject { raw });
         let mut record = ServiceRecord { instances: 2, ..ServiceRecord::default() };
         let version = record.add(hash, 0);
         record.begin(version, None);
-        let record = serde_json::to_string(&record).unwrap();
-        build::put(&mut cluster, &Key::Service(SHOP.into()), Some(&record));
+        cluster.assume_json(&Key::Service(SHOP.into()), &record);
         cluster
     }
 
@@ -520,7 +518,7 @@ mod tests {
             let mut state = cluster.state(name, "m1").unwrap().clone();
             state.reason = reason.to_owned();
             let key = Key::State { unit: name.into(), machine: "m1".into() };
-            build::put(&mut cluster, &key, Some(&serde_json::to_string(&state).unwrap()));
+            cluster.assume_json(&key, &state);
         }
 
         let service = cluster.services().get(SHOP).unwrap();

@@ -72,8 +72,11 @@ fn settle(cluster: &mut Cluster, homes: &BTreeMap<String, String>) -> Result<(),
         if found.is_drained() && cluster.data().get(name) != Some(machine) {
             return Err(format!("the machine {} is drained", found.public_ip));
         }
-        put(cluster, &Key::Data(name.clone()), &Home { machine: machine.clone() });
-        put(cluster, &Key::Newest(name.clone()), &Newest { home_index: 1, ..Newest::default() });
+        cluster.assume_json(&Key::Data(name.clone()), &Home { machine: machine.clone() });
+        cluster.assume_json(
+            &Key::Newest(name.clone()),
+            &Newest { home_index: 1, ..Newest::default() },
+        );
     }
 
     let mut placements = Placements::with_transits(cluster);
@@ -98,16 +101,16 @@ fn begin(cluster: &mut Cluster, unit: &Arc<Unit>) -> Result<Release, String> {
 
     for text in &release.texts {
         let key = Key::Version { unit: name.to_string(), hash: text.hash };
-        put(cluster, &key, &UnitObject { raw: text.file.canonical() });
+        cluster.assume_json(&key, &UnitObject { raw: text.file.canonical() });
     }
-    put(cluster, &Key::Service(name.to_string()), &release.record);
+    cluster.assume_json(&Key::Service(name.to_string()), &release.record);
     Ok(release)
 }
 
 /// Replaces the instances of a service, each on its machine if it fits there.
 fn finish(cluster: &mut Cluster, template: &Arc<Unit>, Release { mut record, .. }: Release) {
     record.finish();
-    put(cluster, &Key::Service(template.name.to_string()), &record);
+    cluster.assume_json(&Key::Service(template.name.to_string()), &record);
     if template.requirements.global {
         return launch(cluster, template);
     }
@@ -127,7 +130,8 @@ fn finish(cluster: &mut Cluster, template: &Arc<Unit>, Release { mut record, .. 
     for (unit, machine) in placed {
         for name in unit.data() {
             if !cluster.data().contains_key(name) {
-                put(cluster, &Key::Data(name.to_owned()), &Home { machine: machine.clone() });
+                cluster
+                    .assume_json(&Key::Data(name.to_owned()), &Home { machine: machine.clone() });
             }
         }
         if !is_job {
@@ -152,11 +156,7 @@ fn remove_instances(cluster: &mut Cluster, template: &UnitName) -> Vec<String> {
 
 fn launch(cluster: &mut Cluster, unit: &Unit) {
     let name = unit.name.to_string();
-    put(cluster, &Key::Unit(unit.hash), &UnitObject { raw: unit.file.canonical() });
+    cluster.assume_json(&Key::Unit(unit.hash), &UnitObject { raw: unit.file.canonical() });
     cluster.assume(&Key::JobTargetState(name.clone()), Some(JobState::Launched.as_str()));
-    put(cluster, &Key::JobObject(name.clone()), &JobObject { name, unit_hash: unit.hash });
-}
-
-fn put(cluster: &mut Cluster, key: &Key, value: &impl serde::Serialize) {
-    cluster.assume(key, Some(&serde_json::json!(value).to_string()));
+    cluster.assume_json(&Key::JobObject(name.clone()), &JobObject { name, unit_hash: unit.hash });
 }
