@@ -303,7 +303,7 @@ mod tests {
 
     use super::*;
     use crate::daemon::cluster::build;
-    use crate::daemon::engine::schedule::{AbsentMachines, Round, decide};
+    use crate::daemon::engine::schedule::{AbsentMachines, decide};
     use fleet_api::wire::Key;
 
     /// Units on `m1`, which is then drained.
@@ -350,7 +350,7 @@ mod tests {
 
     /// Schedules the units without a machine, and starts them.
     fn arrive(cluster: &mut Cluster) {
-        for decision in decide(cluster, &Round::full(AbsentMachines::Dead)) {
+        for decision in decide(cluster, AbsentMachines::Dead, 0) {
             let Decision::Schedule { unit, machine } = decision else { panic!("{decision:?}") };
             build::target(cluster, &unit, Some(&machine));
             build::state(cluster, &unit, &machine, Some("active"));
@@ -438,12 +438,8 @@ mod tests {
     fn new_units_avoid_the_machine() {
         let mut cluster = cluster(&[]);
         build::unit(&mut cluster, "a.service", "");
-        assert_eq!(decide(&cluster, &Round::full(AbsentMachines::Dead)), []);
+        assert_eq!(decide(&cluster, AbsentMachines::Dead, 0), []);
         drain(&mut cluster, "");
-        assert_eq!(
-            decide(&cluster, &Round::full(AbsentMachines::Dead)).len(),
-            1,
-            "an empty reason is none"
-        );
+        assert_eq!(decide(&cluster, AbsentMachines::Dead, 0).len(), 1, "an empty reason is none");
     }
 }

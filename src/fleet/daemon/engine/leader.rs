@@ -21,7 +21,7 @@ use crate::daemon::engine::generations;
 use crate::daemon::engine::grants::Grants;
 use crate::daemon::engine::lease::{self, LeaseAction, SchemaVersion, StoredLease};
 use crate::daemon::engine::notices::{self, Notices};
-use crate::daemon::engine::schedule::{AbsentMachines, Decision, Round, decide};
+use crate::daemon::engine::schedule::{AbsentMachines, Decision, decide};
 use crate::daemon::job::Unit;
 use crate::daemon::registry::RegistryClient;
 use crate::daemon::services::rollout::Rollouts;
@@ -186,8 +186,7 @@ impl Engine {
         if self.idle_revision == Some(cluster.revision()) {
             return Step::default();
         }
-        let mut decisions =
-            decide(cluster, &Round { absent, checked_revision: self.checked_revision });
+        let mut decisions = decide(cluster, absent, self.checked_revision);
         let is_checked = absent == AbsentMachines::Dead
             && decisions.iter().all(|decision| matches!(decision, Decision::Schedule { .. }));
         if is_checked {

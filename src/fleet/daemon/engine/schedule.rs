@@ -70,29 +70,15 @@ pub enum AbsentMachines {
     MayReturn,
 }
 
-/// Inputs of a round of the engine besides the cluster.
-#[derive(Debug, Clone)]
-pub struct Round {
-    /// Treatment of machines that are not registered.
-    pub absent: AbsentMachines,
-    /// Revision at which all scheduled units were on suitable machines. Unchanged machines are skipped.
-    pub checked_revision: u64,
-}
-
-impl Round {
-    /// Returns a round that checks all machines.
-    pub fn full(absent: AbsentMachines) -> Self {
-        Self { absent, checked_revision: 0 }
-    }
-}
-
 /// Returns the decisions that place all desired units on suitable machines.
-pub fn decide(cluster: &Cluster, round: &Round) -> Vec<Decision> {
+///
+/// All scheduled units were on suitable machines at `checked_revision`. Machines without a later change are skipped.
+pub fn decide(cluster: &Cluster, absent: AbsentMachines, checked_revision: u64) -> Vec<Decision> {
     let mut placements = Placements::of(cluster);
     let machines = cluster.index().scheduled.keys();
-    let changed = machines.filter(|id| cluster.revision_of(id) > round.checked_revision);
+    let changed = machines.filter(|id| cluster.revision_of(id) > checked_revision);
     let mut decisions: Vec<Decision> =
-        changed.flat_map(|id| unschedule(cluster, &mut placements, id, round.absent)).collect();
+        changed.flat_map(|id| unschedule(cluster, &mut placements, id, absent)).collect();
     let freed = decisions.iter().map(|decision| match decision {
         Decision::Unschedule { unit, .. } | Decision::Schedule { unit, .. } => unit,
     });
@@ -230,7 +216,7 @@ mod tests {
     use crate::daemon::cluster::build;
 
     fn decide(cluster: &Cluster, absent: AbsentMachines) -> Vec<Decision> {
-        super::decide(cluster, &Round::full(absent))
+        super::decide(cluster, absent, 0)
     }
 
     fn cluster(machines: &[&str], units: &[(&str, &str)]) -> Cluster {
@@ -455,14 +441,14 @@ mod tests {
             let mut cluster = cluster(&["m1", "m2"], &[]);
             for (kind, unit, fleet, machine) in changes {
                 settle(&mut cluster);
-                let round = Round { checked_revision: cluster.revision(), ..Round::full(AbsentMachines::Dead) };
+                let checked = cluster.revision();
                 match kind {
                     0 => build::machine(&mut cluster, &machine, &[]),
                     1 => cluster.assume(&fleet_api::wire::Key::Machine(machine), None),
                     2 => cluster.assume(&fleet_api::wire::Key::JobObject(unit), None),
                     _ => drop(build::unit(&mut cluster, &unit, &fleet)),
                 }
-                prop_assert_eq!(super::decide(&cluster, &round), decide(&cluster, AbsentMachines::Dead));
+                prop_assert_eq!(super::decide(&cluster, AbsentMachines::Dead, checked), decide(&cluster, AbsentMachines::Dead));
             }
         }
 
