@@ -301,7 +301,7 @@ fn address_of(typed: &str, mut all: Vec<Machine>, is_worker: bool) -> String {
 }
 
 fn worker_token(config: &Path) -> Result<Option<Token>> {
-    let text = if config.exists() { founding::read(config)? } else { String::new() };
+    let text = founding::read_or_empty(config)?;
     Ok(founding::token_in(&text).and_then(|token| token.parse().ok()))
 }
 

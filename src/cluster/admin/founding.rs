@@ -58,6 +58,11 @@ pub(crate) fn read(path: &Path) -> Result<String> {
     text.or_else(|_| invalid(format!("`{}` is not a text", path.display())))
 }
 
+/// Like [`read`], but a missing file is empty.
+pub(crate) fn read_or_empty(path: &Path) -> Result<String> {
+    if path.exists() { read(path) } else { Ok(String::new()) }
+}
+
 /// Returns a config with other members. Only the line that names them changes.
 pub(crate) fn with_members(config: &str, members: &Members) -> Option<String> {
     let listed =
@@ -242,18 +247,14 @@ impl Folder {
 
     /// Gives the config of workers the first token of a secret, in place of any other.
     pub(crate) fn replace_token(&self, secret: &str) -> Result<()> {
-        if !self.worker().exists() {
-            return Ok(());
-        }
-        let text = read(&self.worker())?;
+        let text = read_or_empty(&self.worker())?;
         let Some(old) = token_in(&text) else { return Ok(()) };
         write(&self.worker(), &text.replace(old, &Token::first(&Secret::new(secret))?.text()))
     }
 
     /// Returns the secrets before the last rotations.
     pub(crate) fn former_secrets(&self) -> Result<Vec<String>> {
-        let path = self.0.join(FORMER_SECRETS);
-        let text = if path.exists() { read(&path)? } else { String::new() };
+        let text = read_or_empty(&self.0.join(FORMER_SECRETS))?;
         Ok(text
             .lines()
             .filter_map(|line| Some(line.split_once(": ")?.1.trim().to_owned()))
@@ -263,7 +264,7 @@ impl Folder {
     /// Adds a secret to the former ones, unless it is there.
     pub(crate) fn keep_former(&self, secret: &str, until: &str) -> Result<PathBuf> {
         let path = self.0.join(FORMER_SECRETS);
-        let known = if path.exists() { read(&path)? } else { String::new() };
+        let known = read_or_empty(&path)?;
         if !known.contains(secret) {
             write(&path, &format!("{known}until {until}: {secret}\n"))?;
         }

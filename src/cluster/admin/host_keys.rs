@@ -83,8 +83,7 @@ impl Folder {
     }
 
     pub(crate) fn host_keys(&self) -> Result<HostKeys> {
-        let path = self.known_hosts();
-        let text = if path.exists() { founding::read(&path)? } else { String::new() };
+        let text = founding::read_or_empty(&self.known_hosts())?;
         let pairs = text.lines().filter_map(|line| line.split_once(' '));
         Ok(HostKeys(pairs.map(|(id, key)| (id.to_owned(), key.trim().to_owned())).collect()))
     }

@@ -435,7 +435,7 @@ fn remember_host_key(server: &Server) -> Result<()> {
     let line = format!("{} {key}\n", Vec::from_iter(hosts).join(","));
 
     let path = Path::new(&home).join(".fleetctl/known_hosts");
-    let known = if path.exists() { founding::read(&path)? } else { String::new() };
+    let known = founding::read_or_empty(&path)?;
     if known.contains(&line) {
         return Ok(());
     }
