@@ -25,7 +25,6 @@ use base::host::{Host as _, Linux, Program, ProgramOutput};
 use base::net::tls::Secret;
 use base::url::Url;
 use provision::wire::kept::Successor;
-use provision::wire::kubernetes::Kubernetes;
 use provision::wire::ssh_keys::PublicKey;
 use rpc::wire::report::sentence;
 use rpc::wire::trust::{Step, Token, fingerprint, is_machine_id};
@@ -217,8 +216,7 @@ pub(crate) async fn give_secrets(
 ) -> Result<()> {
     let file = MemberFile::read(&folder.member())?;
     // Kubernetes gets its keys only at a boot.
-    let has_kubernetes = file.config.coreos.kubernetes != Kubernetes::Absent;
-    let effect = if has_kubernetes { Effect::NextBoot } else { Effect::Now };
+    let effect = if file.has_kubernetes() { Effect::NextBoot } else { Effect::Now };
     let handover = Handover { successor: successor(folder, &file)?, effect };
 
     for target in targets {
@@ -233,11 +231,7 @@ fn successor(folder: &Folder, file: &MemberFile) -> Result<Successor> {
     let mut replaces = folder.authorities()?;
     replaces.remove(&fingerprint(&Secret::new(&file.secret))?);
 
-    let of_kubernetes = match &file.config.coreos.kubernetes {
-        Kubernetes::Given(section) => section.former_secret.as_deref(),
-        Kubernetes::Absent | Kubernetes::Unusable => None,
-    };
-    let former = file.former().or(of_kubernetes).map(str::to_owned);
+    let former = file.former().or(file.former_of_kubernetes()).map(str::to_owned);
     Ok(Successor { secret: Some(file.secret.clone()), former, replaces, ..Successor::default() })
 }
 

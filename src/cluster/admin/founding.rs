@@ -13,9 +13,11 @@ use base::cli::context::{Access, Members};
 use base::cli::environment;
 use base::durable_file::{self, Attributes};
 use base::net::tls::{Holder, Issued, Role, Secret, read_key_file, uncertified};
+use provision::cli::config_file::cloud_config_in;
 use provision::wire::cloud_config::config::CloudConfig;
 use provision::wire::cloud_config::tls_secret::TlsSecret;
 use provision::wire::cloud_config::validate;
+use provision::wire::kept::{SEED, SettingsCopy};
 use provision::wire::kubernetes::Kubernetes;
 use provision::wire::trust::Membership;
 use rpc::wire::trust::{OWNER, Token};
@@ -63,25 +65,27 @@ pub(crate) fn read_or_empty(path: &Path) -> Result<String> {
     if path.exists() { read(path) } else { Ok(String::new()) }
 }
 
+pub(crate) fn parsed(text: &str) -> Option<CloudConfig> {
+    CloudConfig::parse(&cloud_config_in(text)).ok()
+}
+
+pub(crate) fn indent_of(line: &str) -> &str {
+    &line[..line.len() - line.trim_start().len()]
+}
+
 /// Returns a config with other members. Only the line that names them changes.
 pub(crate) fn with_members(config: &str, members: &Members) -> Option<String> {
-    let listed =
-        |text: &str| match CloudConfig::parse(&provision::cli::config_file::cloud_config_in(text))
-            .ok()?
-            .coreos
-            .membership
-        {
-            Membership::Member(members) | Membership::Worker(_, members) => Some(members),
-            Membership::Absent => None,
-        };
+    let listed = |text: &str| match parsed(text)?.coreos.membership {
+        Membership::Member(members) | Membership::Worker(_, members) => Some(members),
+        Membership::Absent => None,
+    };
     let lines: Vec<_> = config.split_inclusive('\n').collect();
     let is_way = |at: &usize| {
         ["members:", "discovery:"].iter().any(|key| lines[*at].trim_start().starts_with(key))
     };
     let replaced = |at: usize| {
         let line = lines[at];
-        let (indent, end) =
-            (&line[..line.len() - line.trim_start().len()], &line[line.trim_end().len()..]);
+        let (indent, end) = (indent_of(line), &line[line.trim_end().len()..]);
         [&lines[..at].concat(), indent, way_to(members).trim(), end, &lines[at + 1..].concat()]
             .concat()
     };
@@ -137,22 +141,38 @@ impl MemberFile {
     /// Reads a cloud-config, which may be inside Ignition or Butane.
     pub(crate) fn read(path: &Path) -> Result<Self> {
         let text = read(path)?;
-        if let Err(error) = CloudConfig::parse(&provision::cli::config_file::cloud_config_in(&text))
-        {
+        if let Err(error) = CloudConfig::parse(&cloud_config_in(&text)) {
             return invalid(format!("`{}` is not YAML; see line {}", path.display(), error.line));
         }
         Self::parse(text).ok_or_else(|| CommandError::NoSecret(path.to_owned()))
     }
 
     fn parse(text: String) -> Option<Self> {
-        let config =
-            CloudConfig::parse(&provision::cli::config_file::cloud_config_in(&text)).ok()?;
+        let config = parsed(&text)?;
         let TlsSecret::Given(secret) = config.coreos.tls_secret.clone() else { return None };
         Some(Self { text, config, secret })
     }
 
     pub(crate) fn former(&self) -> Option<&str> {
         self.config.coreos.former_tls_secret.as_deref().filter(|former| *former != self.secret)
+    }
+
+    pub(crate) fn has_kubernetes(&self) -> bool {
+        self.config.coreos.kubernetes != Kubernetes::Absent
+    }
+
+    /// Returns the former secret in the section `kubernetes`.
+    pub(crate) fn former_of_kubernetes(&self) -> Option<&str> {
+        match &self.config.coreos.kubernetes {
+            Kubernetes::Given(section) => section.former_secret.as_deref(),
+            Kubernetes::Absent | Kubernetes::Unusable => None,
+        }
+    }
+
+    /// Returns the settings with which its machines begin.
+    pub(crate) fn seed(&self) -> SettingsCopy {
+        let own = self.config.write_files.iter().find(|file| file.path == SEED);
+        own.and_then(|file| serde_json::from_slice(&file.content).ok()).unwrap_or_default()
     }
 
     /// Returns the file after its rotation. Kubernetes keeps the former secret, which has encrypted its Secrets.
@@ -169,10 +189,10 @@ impl MemberFile {
             .unwrap_or(lines.len());
         let is_key = |line: &String| !line.trim().is_empty() && !line.trim_start().starts_with('#');
         if let Some(at) = (section + 1..lines.len()).find(|at| is_key(&lines[*at])) {
-            let indent = &lines[at][..lines[at].len() - lines[at].trim_start().len()];
+            let indent = indent_of(&lines[at]);
             lines.insert(at, format!("{indent}former-tls-secret: {}\n", json!(former)));
         }
-        let keeps_it = |new: &Self| matches!(&new.config.coreos.kubernetes, Kubernetes::Given(section) if section.former_secret.as_deref() == Some(former));
+        let keeps_it = |new: &Self| new.former_of_kubernetes() == Some(former);
         Self::parse(lines.concat()).filter(keeps_it).map_or_else(
             || {
                 invalid(format!(
@@ -189,9 +209,10 @@ impl MemberFile {
             line.split_once(':')
                 .map(|(key, _)| key.trim().trim_matches(['"', '\'']).replace('_', "-"))
         };
+        let old_former = self.config.coreos.former_tls_secret.as_deref();
         let mut lines = Vec::new();
         for line in self.text.split_inclusive('\n') {
-            let indent = &line[..line.len() - line.trim_start().len()];
+            let indent = indent_of(line);
             let end = if line.ends_with("\r\n") { "\r\n" } else { "\n" };
             match key(line).as_deref() {
                 Some("tls-secret") if line.contains(&self.secret) => {
@@ -200,13 +221,7 @@ impl MemberFile {
                         format!("{indent}former-tls-secret: {}{end}", json!(former))
                     }));
                 }
-                Some("former-tls-secret")
-                    if self
-                        .config
-                        .coreos
-                        .former_tls_secret
-                        .as_ref()
-                        .is_some_and(|old| line.contains(old)) => {}
+                Some("former-tls-secret") if old_former.is_some_and(|old| line.contains(old)) => {}
                 Some(_) | None => lines.push(line.to_owned()),
             }
         }

@@ -1,10 +1,9 @@
 //! Checks that the cluster will let the servers in, before their disks are erased.
 
-use crate::admin::founding::{self, Folder, MemberFile};
+use crate::admin::founding::{self, Folder, MemberFile, parsed};
 use crate::error::{Result, invalid};
 use crate::install::refused;
 use crate::install::server::Server;
-use crate::settings::configs::parsed;
 use crate::store::Store;
 use base::net::tls::Secret;
 use base::url::Url;

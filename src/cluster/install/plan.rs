@@ -17,7 +17,6 @@ use base::cli::context::{Members, member_url};
 use base::interfaces::is_public;
 use base::net::{Net as _, TokioNet};
 use provision::wire::cloud_config::hostname::to_valid_hostname;
-use provision::wire::kept::{SEED, SettingsCopy};
 use provision::wire::trust::Membership;
 use rpc::wire::report::sentence;
 use rpc::wire::settings::SSH_KEYS;
@@ -70,8 +69,8 @@ impl Cluster {
                 folder.member().display()
             ));
         }
-        let MemberFile { config, .. } = MemberFile::read(&folder.member())?;
-        let Membership::Member(Members { hosts, .. }) = &config.coreos.membership else {
+        let file = MemberFile::read(&folder.member())?;
+        let Membership::Member(Members { hosts, .. }) = &file.config.coreos.membership else {
             return invalid(format!(
                 "`{}` has no valid section `cluster`",
                 folder.member().display()
@@ -81,11 +80,9 @@ impl Cluster {
             return invalid(format!("`{typed}` is not an address or a name"));
         }
 
-        let seed = config.write_files.iter().find(|file| file.path == SEED);
-        let seed: SettingsCopy =
-            seed.and_then(|file| serde_json::from_slice(&file.content).ok()).unwrap_or_default();
+        let seed = file.seed();
         let added = seed.settings.items(&SSH_KEYS).into_iter().filter_map(|(_, key)| key);
-        let mut ssh_keys = config.ssh_authorized_keys.clone();
+        let mut ssh_keys = file.config.ssh_authorized_keys.clone();
         ssh_keys.extend(added.filter(|key| key.expires.is_none()).map(|key| key.line));
         if ssh_keys.is_empty() {
             return Err(CommandError::NoSshKey);
@@ -96,7 +93,7 @@ impl Cluster {
             listed.push(Host::resolve(name).await);
         }
         let named = listed.pop_if(|_| request.member.is_some());
-        let finds_addresses = config.coreos.address == "auto";
+        let finds_addresses = file.config.coreos.address == "auto";
         Ok(Self { listed, named, authorities: folder.authorities()?, ssh_keys, finds_addresses })
     }
 

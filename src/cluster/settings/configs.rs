@@ -5,13 +5,11 @@ use std::path::Path;
 
 use serde_json::json;
 
-use crate::admin::founding::{self, Folder, MemberFile};
+use crate::admin::founding::{self, Folder, MemberFile, indent_of, parsed};
 use crate::error::{Result, invalid};
 use crate::settings::{change, fetch_secrets, now};
 use crate::store::Store;
 use base::net::tls::Secret;
-use provision::cli::config_file::cloud_config_in;
-use provision::wire::cloud_config::config::CloudConfig;
 use provision::wire::kept::{SEED, SettingsCopy};
 use provision::wire::ssh_keys::PublicKey;
 use rpc::wire::settings::{ENDED, PEOPLE, SSH_KEYS, Settings};
@@ -42,10 +40,7 @@ impl Folder {
 
     /// Returns the settings that a new member needs: the directory's own, and those of the store.
     pub(crate) async fn seed(&self, store: &Store, stored: &Settings) -> Result<SettingsCopy> {
-        let MemberFile { config, .. } = MemberFile::read(&self.member())?;
-        let own = config.write_files.iter().find(|file| file.path == SEED);
-        let own = own.and_then(|file| serde_json::from_slice(&file.content).ok());
-        let mut seed: SettingsCopy = own.unwrap_or_default();
+        let mut seed = MemberFile::read(&self.member())?.seed();
 
         seed.settings.merge(stored);
         seed.authorities = self.authorities()?;
@@ -106,14 +101,6 @@ fn rewrite(path: &Path, seed: &SettingsCopy) -> Result<()> {
             path.display()
         )),
     }
-}
-
-pub(crate) fn parsed(text: &str) -> Option<CloudConfig> {
-    CloudConfig::parse(&cloud_config_in(text)).ok()
-}
-
-fn indent_of(line: &str) -> &str {
-    &line[..line.len() - line.trim_start().len()]
 }
 
 /// Returns a config without the refused ssh keys. If none is left, it gets those of the cluster.

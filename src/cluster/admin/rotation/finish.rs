@@ -16,7 +16,6 @@ use base::clock::{Clock as _, SystemClock};
 use base::exit::chain;
 use base::net::tls::Secret;
 use base::wait;
-use provision::wire::kubernetes::Kubernetes;
 use rpc::document;
 use rpc::wire::settings::ENDED;
 use rpc::wire::trust::{
@@ -210,7 +209,7 @@ impl<'a> Finish<'a> {
             folder.member().display(),
             folder.worker().display(),
         ));
-        if file.config.coreos.kubernetes != Kubernetes::Absent {
+        if file.has_kubernetes() {
             output.line(format_args!(
                 "Kubernetes restarts with new certificates. Make a new kubeconfig, restart the pods that use the API, run\n\
                  `{REENCRYPT}`, and then remove `former-tls-secret` from its section."

@@ -27,7 +27,6 @@ use base::clock::Timestamp;
 use base::net::tls::{Holder, Role, Secret};
 use base::seal;
 use base::sha256::Sha256;
-use provision::wire::kubernetes::Kubernetes;
 use rpc::document;
 use rpc::keys::{Expect, Keys, Write};
 use rpc::wire::settings::Settings;
@@ -57,8 +56,7 @@ impl Owner<'_> {
     /// Begins a rotation, or adds the clients that have joined since.
     pub(crate) async fn begin(&mut self, delivery: Delivery, consent: Consent) -> Result<()> {
         let mut file = MemberFile::read(&self.folder.member())?;
-        if matches!(&file.config.coreos.kubernetes, Kubernetes::Given(section) if section.former_secret.is_some())
-        {
+        if file.former_of_kubernetes().is_some() {
             return invalid(format!(
                 "the section `kubernetes` still has `former-tls-secret`; run `{REENCRYPT}`, and remove that line"
             ));
@@ -167,7 +165,7 @@ impl Owner<'_> {
     async fn deliver(&mut self, targets: &[Target], file: &MemberFile) -> Result<()> {
         by_ssh::give_secrets(targets, &self.folder, self.output).await?;
 
-        if file.config.coreos.kubernetes != Kubernetes::Absent {
+        if file.has_kubernetes() {
             self.output.line("Reboot them one after the other, so that Kubernetes has it too.");
         }
         self.output.line(format_args!(
