@@ -14,7 +14,7 @@ use rpc::wire::machines::called;
 use rpc::wire::prefixes::{FLEET, NETWORK, REBOOT_LOCK, SERVICES};
 use rpc::wire::report::{MachineState, Report};
 use rpc::wire::semaphore::Semaphore;
-use rpc::wire::settings::{RETIRED, SETTINGS, Settings};
+use rpc::wire::settings::RETIRED;
 use rpc::wire::trust::{
     CLIENTS, Call, Client, GRANTS, Grant, NODE_ANSWERS, NODE_REQUESTS, REPORTS, Rotation,
     is_machine_id,
@@ -133,7 +133,7 @@ pub(crate) async fn list_with_retired(store: &Store) -> Result<Vec<Machine>> {
         }
     }
 
-    let (settings, _) = store.read::<Settings>(SETTINGS).await?;
+    let settings = store.settings().await?;
     let finished = |(id, machine): (String, Machine)| {
         let is_retired = settings.item(&RETIRED, &id).is_some();
         Machine { id: printable(&id), is_retired, ..machine }

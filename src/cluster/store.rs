@@ -24,7 +24,7 @@ use rpc::keys::Keys;
 use rpc::keys_http::KeysClient;
 use rpc::members_http::{Member, MembersClient};
 use rpc::trust_http::{TrustClient, TrustError};
-use rpc::wire::settings::Notice;
+use rpc::wire::settings::{Notice, SETTINGS, Settings};
 use rpc::wire::trust::{Call, ClusterIdentity, IDENTITY, MemberStatus, fingerprints, is_of_secret};
 
 /// Timeout for a request to one member. It covers an election.
@@ -244,6 +244,10 @@ impl Store {
     /// Reads a document, with the index of its last change. One that is absent is the default.
     pub(crate) async fn read<T: DeserializeOwned + Default>(&self, path: &str) -> Result<(T, u64)> {
         read(&self.keys, path).await
+    }
+
+    pub(crate) async fn settings(&self) -> Result<Settings> {
+        Ok(self.read(SETTINGS).await?.0)
     }
 
     /// Reads the documents of a directory, by name.

@@ -16,7 +16,7 @@ use crate::admin::owner::Owner;
 use crate::agent::handover::{Description, Effect, Handover};
 use crate::error::{CommandError, Result, invalid};
 use crate::machines::{self, Machine, Standing};
-use crate::settings::{Draft, configs};
+use crate::settings::configs;
 use crate::store::Store;
 use base::cli::consent::Consent;
 use base::cli::context::{jump_hosts, member_url};
@@ -244,7 +244,7 @@ impl Owner<'_> {
     ) -> Result<()> {
         let (folder, file) = (&self.folder, MemberFile::read(&self.folder.member())?);
         let store = self.store().await?;
-        let seed = folder.seed(&store, &Draft::read(&store).await?.before).await?;
+        let seed = folder.seed(&store, &store.settings().await?).await?;
         let members = Some(store.advertised().await?);
 
         let address = address_of(address, machines::list(&store).await?, is_worker);

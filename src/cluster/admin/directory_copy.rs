@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::admin::founding::{Folder, MemberFile};
 use crate::error::{CommandError, CopyFault, Result, invalid};
-use crate::settings::{self, Draft};
+use crate::settings;
 use crate::store::Store;
 use base::cli::consent::Consent;
 use base::cli::output::Output;
@@ -64,7 +64,7 @@ pub(crate) async fn share_former_keys(store: &Store, folder: &Folder, old: &str)
     ended.retain(|secret| secret != old);
     ended.push(old.to_owned());
 
-    let keys = former_keys(&ended, &Draft::read(store).await?.before);
+    let keys = former_keys(&ended, &store.settings().await?);
     Ok(store.api.set_secret(FORMER_SEAL_KEYS, json!(keys).to_string().as_bytes()).await?)
 }
 
@@ -100,7 +100,7 @@ pub(crate) async fn confirm(
     }
 
     let cluster = Cluster {
-        settings: Draft::read(store).await?.before,
+        settings: store.settings().await?,
         rotation: store.read(ROTATION).await?.0,
         authorities: store.authorities.clone(),
     };

@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use crate::error::{Result, invalid};
 use crate::machines::{self, Machine, Standing, printable};
-use crate::settings::{self, Draft, some_of};
+use crate::settings::{self, some_of};
 use crate::store::Store;
 use base::cli::output::Output;
 use base::clock::{Clock as _, SystemClock, Timestamp};
@@ -80,7 +80,7 @@ fn described(UpdateState { phase, reason, target: version, .. }: &UpdateState) -
 
 impl Overview {
     pub(crate) async fn read(store: &Store) -> Result<Self> {
-        Ok(Self::of(machines::list(store).await?, &Draft::read(store).await?.before))
+        Ok(Self::of(machines::list(store).await?, &store.settings().await?))
     }
 
     fn of(mut machines: Vec<Machine>, settings: &Settings) -> Self {
@@ -207,7 +207,7 @@ pub(crate) async fn start(
     is_urgent: bool,
     output: &mut Output,
 ) -> Result<(Overview, Result<()>)> {
-    if Draft::read(store).await?.before.get(&UPDATES_PAUSED) == Some(true) {
+    if store.settings().await?.get(&UPDATES_PAUSED) == Some(true) {
         return invalid("updates are paused; `corebox update resume` ends that");
     }
     let edit = |all: &mut Settings, now: u64| {

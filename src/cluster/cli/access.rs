@@ -176,7 +176,7 @@ async fn check_ssh_keys(
         return invalid("an ssh key makes its holder root, so it needs `--role admin`");
     }
 
-    let (settings, all) = (Draft::read(store).await?.before, machines::list(store).await?);
+    let (settings, all) = (store.settings().await?, machines::list(store).await?);
     for fingerprint in keys.keys() {
         let known = settings.item(&SSH_KEYS, fingerprint).flatten();
         if let Some(other) = known.filter(|key| !["", name].contains(&&*key.person)) {
@@ -213,7 +213,7 @@ async fn rows(store: &Store, output: &mut Output) -> Result<Vec<Row>> {
         role: role.to_owned(),
         detail,
     };
-    let (settings, all) = (Draft::read(store).await?.before, machines::list(store).await?);
+    let (settings, all) = (store.settings().await?, machines::list(store).await?);
     let readers = settings.items(&PEOPLE).into_iter().filter(|(_, it)| it.may_read_logs());
     let readers: BTreeSet<_> = readers.map(|(_, person)| person.key).collect();
 
@@ -266,7 +266,7 @@ async fn revoke(store: &Store, name: &str, output: &mut Output) -> Result<()> {
         return Err(CommandError::HasSecret(format!("`{OWNER}`")));
     }
     let (client, index) = store.read::<Client>(&format!("{CLIENTS}/{name}")).await?;
-    let (before, all) = (Draft::read(store).await?.before, machines::list(store).await?);
+    let (before, all) = (store.settings().await?, machines::list(store).await?);
     let is_own = |key: &Option<SshKey>| key.as_ref().is_some_and(|key| key.person == name);
     let keys = before.items(&SSH_KEYS).into_iter().filter(|(_, key)| is_own(key));
     let keys: BTreeSet<_> = keys.map(|(fingerprint, _)| fingerprint.to_owned()).collect();

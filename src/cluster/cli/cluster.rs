@@ -16,7 +16,7 @@ use crate::cli::{
 };
 use crate::error::{CommandError, Result, invalid};
 use crate::machines;
-use crate::settings::{Draft, values};
+use crate::settings::values;
 use crate::store::Store;
 use base::cli::context::{Access, Contexts, Members};
 use base::cli::output::Output;
@@ -293,7 +293,7 @@ pub(super) async fn config(owner: &mut Owner<'_>) -> Result<()> {
     store.check_folder(&owner.folder)?;
     store.check_context(Some(&context)).await?;
     // It needs a quorum. A member that is cut off may list members of long ago.
-    let settings = Draft::read(&store).await?.before;
+    let settings = store.settings().await?;
     if let Some(member) = store.members().await?.iter().find(|member| member.client_urls.is_empty())
     {
         return invalid(format!("the member {} has not started; try again later", member.id));

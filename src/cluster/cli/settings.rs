@@ -83,9 +83,9 @@ pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Resu
 }
 
 async fn rows(store: &Store) -> Result<Vec<Row>> {
-    let (draft, facts, members) =
-        tokio::join!(biased; Draft::read(store), Facts::read(store), store.wanted());
-    let settings = draft?.before;
+    let (settings, facts, members) =
+        tokio::join!(biased; store.settings(), Facts::read(store), store.wanted());
+    let settings = settings?;
     Ok(facts?.rows(&settings, members))
 }
 
@@ -153,7 +153,7 @@ async fn ask(
 }
 
 async fn test_webhooks(store: &Store, output: &mut Output) -> Result<()> {
-    let settings = Draft::read(store).await?.before;
+    let settings = store.settings().await?;
     if webhook::SETTINGS
         .iter()
         .all(|(key, _)| settings.get(key).is_none_or(|it| it.host.is_empty()))

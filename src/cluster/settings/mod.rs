@@ -232,7 +232,7 @@ pub(crate) async fn await_machines(
     let look = || async {
         // A later change holds this one too.
         let mut settings = settings.clone();
-        settings.merge(&Draft::read(store).await?.before);
+        settings.merge(&store.settings().await?);
 
         let reports = store.list::<Report>(REPORTS).await?;
         let difference = |machine: &Machine| {

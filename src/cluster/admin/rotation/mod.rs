@@ -19,8 +19,8 @@ use crate::admin::owner::Owner;
 use crate::admin::securing;
 use crate::error::{Result, invalid};
 use crate::machines::{self, Machine, Standing, printable};
+use crate::settings;
 use crate::settings::logins::{self, Login};
-use crate::settings::{self, Draft};
 use crate::store::{self, Store};
 use base::cli::consent::Consent;
 use base::clock::Timestamp;
@@ -94,7 +94,7 @@ impl Owner<'_> {
             );
         }
 
-        self.show_access(&clients, &all, &Draft::read(&store).await?.before, &targets);
+        self.show_access(&clients, &all, &store.settings().await?, &targets);
         if !clients.is_empty() || !targets.is_empty() {
             consent.get(&[], "Do you know all of them?", self.output).await?;
         }
