@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use serde::Serialize;
+
 use crate::admin::configs::{BACKUP_SETTINGS, BACKUPS_KEPT};
 use crate::agent::{Agent, logins, mirrors};
 use crate::error::{Result, invalid};
@@ -180,6 +182,17 @@ impl Agent {
             None => std::fs::remove_file(self.root.at(path))?,
         }
         Ok(true)
+    }
+
+    /// Like [`Self::put`], for a value as JSON.
+    pub(super) fn put_json(
+        &self,
+        path: &str,
+        value: Option<&impl Serialize>,
+        mode: u32,
+    ) -> Result<bool> {
+        let text = value.map(|value| serde_json::json!(value).to_string());
+        self.put(path, text.as_ref().map(String::as_bytes), mode)
     }
 
     /// Runs a program with the words of a line, and returns its output.

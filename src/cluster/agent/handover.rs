@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
 use crate::agent::Agent;
 use crate::agent::keeper::trusted;
@@ -65,11 +64,11 @@ impl Agent {
             (Effect::Reboot(copy, step), secrets) => {
                 if let Some((secret, _)) = secrets {
                     let mark = Rotation { to: fingerprint(&Secret::new(&secret))?, step };
-                    self.write(ROTATION_MARK, json!(mark).to_string().as_bytes(), "", 0o600)?;
+                    self.write_json(ROTATION_MARK, &mark)?;
                 }
                 // The running agent would write its own copy again.
                 self.call("systemctl", &format!("stop {AGENT}")).await?;
-                self.write(COPY, json!(copy).to_string().as_bytes(), "", 0o600)?;
+                self.write_json(COPY, &copy)?;
                 self.call(
                     "systemd-run",
                     "--on-active=2 --timer-property=AccuracySec=1 systemctl reboot",
@@ -82,14 +81,14 @@ impl Agent {
 
     /// Saves a successor. It also replaces all that the last one has.
     pub(super) fn keep(&self, mut successor: Successor) -> Result<()> {
-        let last: Successor = self.read(SUCCESSOR).ok().flatten().unwrap_or_default();
+        let last: Successor = self.read_or_default(SUCCESSOR);
         let mut known = successor.replaces.clone();
         known.extend(successor.fingerprint());
         if last.applies(&known) {
             successor.replaces.extend(last.replaces);
             successor.members = successor.members.or(last.members);
         }
-        self.write(SUCCESSOR, json!(successor).to_string().as_bytes(), "", 0o600)
+        self.write_json(SUCCESSOR, &successor)
     }
 
     /// Does what a boot with both secrets would do.
@@ -108,7 +107,7 @@ impl Agent {
             {
                 self.write(&file.path, &file.content, &file.owner, file.mode)?;
             }
-            self.write(SETTINGS, json!(settings).to_string().as_bytes(), "", 0o600)?;
+            self.write_json(SETTINGS, &settings)?;
         }
 
         self.call("systemctl", &format!("--no-block start {AGENT}")).await?;

@@ -163,8 +163,7 @@ impl Holder<'_> {
             })?;
         }
         let rotation = Rotation { to: fingerprint(&Secret::new(secret))?, step };
-        let mark = serde_json::json!(rotation).to_string();
-        self.agent.write(ROTATION_MARK, mark.as_bytes(), "", 0o600)?;
+        self.agent.write_json(ROTATION_MARK, &rotation)?;
         for file in cluster_tls::files(secret, self.settings, Some(&rotation))? {
             self.agent.write(&file.path, &file.content, &file.owner, file.mode)?;
         }

@@ -10,7 +10,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -65,7 +64,7 @@ impl<'a> Keeper<'a> {
         let authorities = token.map_or_else(|| trusted(agent), |token| [token.authority].into());
         let mut copy = SettingsCopy { authorities, ..SettingsCopy::default() };
 
-        let successor: Successor = agent.read(SUCCESSOR).ok().flatten().unwrap_or_default();
+        let successor: Successor = agent.read_or_default(SUCCESSOR);
         if successor.secret.is_some() && !has_secret {
             // It has become a worker.
             agent.put(SUCCESSOR, None, 0).ok();
@@ -74,7 +73,7 @@ impl<'a> Keeper<'a> {
         }
 
         for path in [SEED, COPY] {
-            let found: SettingsCopy = agent.read(path).ok().flatten().unwrap_or_default();
+            let found: SettingsCopy = agent.read_or_default(path);
             if !found.authorities.is_disjoint(&copy.authorities) {
                 copy.settings.merge(&found.settings);
                 copy.authorities.extend(found.authorities);
@@ -175,8 +174,8 @@ impl<'a> Keeper<'a> {
             copy.settings = copy.settings.for_machine(false);
         }
 
-        let text = (!copy.settings.0.is_empty()).then(|| json!(copy).to_string());
-        let saved = agent.put(COPY, text.as_ref().map(String::as_bytes), 0o600);
+        let kept = (!copy.settings.0.is_empty()).then_some(&*copy);
+        let saved = agent.put_json(COPY, kept, 0o600);
         let mut failures = agent.apply(copy, &mut self.pending).await;
         let guarded = self.firewall.apply(&copy.settings).await;
         failures.extend([saved.err(), guarded.err()].iter().flatten().map(|error| chain(error)));

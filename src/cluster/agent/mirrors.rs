@@ -85,8 +85,8 @@ pub(super) async fn apply(
         pending.insert(Reader::Docker);
     }
 
-    let record = setting.map(|by| json!(Replaced { own, by }).to_string());
-    agent.put(REPLACED, record.as_ref().map(String::as_bytes), 0o600).map(drop)
+    let record = setting.map(|by| Replaced { own, by });
+    agent.put_json(REPLACED, record.as_ref(), 0o600).map(drop)
 }
 
 #[cfg(test)]

@@ -24,6 +24,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
@@ -118,6 +119,11 @@ impl Agent {
         }
     }
 
+    /// Like [`Self::read`], but a file that is missing or unreadable is the default.
+    fn read_or_default<T: DeserializeOwned + Default>(&self, path: &str) -> T {
+        self.read(path).ok().flatten().unwrap_or_default()
+    }
+
     /// Replaces a file, unless it has this content. `owner` is as in `write_files`.
     fn write(
         &self,
@@ -137,6 +143,11 @@ impl Agent {
                 .owned_by(user.uid, self.host.group(group).ok().flatten().unwrap_or(user.gid));
         }
         Ok(durable_file::replace(&path, content, attributes)?)
+    }
+
+    /// Writes a file of JSON that only root reads.
+    fn write_json(&self, path: &str, value: &impl Serialize) -> Result<(), CommandError> {
+        self.write(path, serde_json::json!(value).to_string().as_bytes(), "", 0o600)
     }
 
     /// Returns the machine's certificate for the store.

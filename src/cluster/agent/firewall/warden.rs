@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
@@ -90,7 +90,7 @@ impl<'a> Warden<'a> {
         configured: Option<Vec<Opening>>,
         saved: &Settings,
     ) -> Self {
-        let neighbours: Neighbours = agent.read(NEIGHBOURS).ok().flatten().unwrap_or_default();
+        let neighbours: Neighbours = agent.read_or_default(NEIGHBOURS);
         Self {
             agent,
             configured,
@@ -172,12 +172,7 @@ impl<'a> Warden<'a> {
             self.loaded.take_if(|_| !rules::is_whole(&listing));
         }
         // fleetd keeps isolated containers from the same ports.
-        let listed = open.as_ref().map(|open| json!(open).to_string());
-        agent.put(
-            &format!("/run/{OPENINGS_FILE}"),
-            listed.as_ref().map(String::as_bytes),
-            0o644,
-        )?;
+        agent.put_json(&format!("/run/{OPENINGS_FILE}"), open.as_ref(), 0o644)?;
         if self.loaded.as_ref() != Some(&script) {
             agent.feed(NFT, "--file /dev/stdin", script.as_bytes()).await?;
         }
@@ -186,11 +181,7 @@ impl<'a> Warden<'a> {
         if !is_trial {
             let kept = self.loaded.as_ref().filter(|_| self.open.is_some());
             agent.put(RULES, kept.map(String::as_bytes), 0o600)?;
-            agent.put(
-                NEIGHBOURS,
-                kept.map(|_| json!(self.neighbours).to_string()).as_ref().map(String::as_bytes),
-                0o600,
-            )?;
+            agent.put_json(NEIGHBOURS, kept.map(|_| &self.neighbours), 0o600)?;
         }
         Ok(())
     }
