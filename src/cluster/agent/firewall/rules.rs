@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use base::interfaces::{Link, LinkAddress, is_private};
-use rpc::wire::firewall::{Opening, SSH_PORT, WEB_PORTS, system_ports};
+use rpc::wire::firewall::{Opening, WEB_PORTS};
 
 /// Script that removes the table, also if there is none.
 pub(super) const REMOVAL: &str = "table inet corebox\ndelete table inet corebox\n";
@@ -19,7 +19,6 @@ const OWN_DEVICES: [&str; 10] =
     ["lo", "docker*", "br-*", "fl-*", "flannel*", "cni*", "veth*", "rkt*", "cali*", "cilium*"];
 /// vulcand's own port. With ACME it would serve the sites without TLS.
 pub(crate) const PLAIN_HTTP: Opening = Opening::tcp(8181);
-const APISERVER: Opening = Opening::tcp(6443);
 
 /// Facts about the cluster that the rules need. They outlast a boot without the store.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,23 +32,6 @@ pub(super) struct Neighbours {
     pub(super) serves_plain_http: bool,
     /// Last known ports of this machine's sshd.
     pub(super) ssh_ports: BTreeSet<u16>,
-}
-
-/// Facts about this machine.
-#[derive(Debug, Clone, Default)]
-pub(super) struct Services {
-    pub(super) ssh_ports: BTreeSet<u16>,
-    pub(super) has_kubernetes: bool,
-}
-
-impl Services {
-    /// Returns the ports of the system that are open to all, with or without ACME.
-    pub(super) fn ports(&self) -> Vec<Opening> {
-        let usual = self.ssh_ports.is_empty().then_some(SSH_PORT);
-        let mut all = system_ports(self.ssh_ports.iter().copied().chain(usual));
-        all.extend(self.has_kubernetes.then_some(APISERVER));
-        all
-    }
 }
 
 /// Network interfaces of this machine.
@@ -96,11 +78,11 @@ pub(super) fn is_whole(listing: &str) -> bool {
     listing.matches("jump trusted").count() == 2 && listing.contains("established")
 }
 
-/// Returns the script that replaces the table in one transaction.
+/// Returns the script that replaces the table in one transaction. `system` has the open ports of the system itself.
 pub(super) fn script(
     open: &[Opening],
     neighbours: &Neighbours,
-    services: &Services,
+    system: &[Opening],
     cards: &Cards,
 ) -> String {
     // A worker writes its own lease, so only what parses gets into the script.
@@ -121,8 +103,7 @@ pub(super) fn script(
         trusted.push(format!("iifname \"{card}\" ip6 saddr fc00::/7 accept"));
     }
 
-    let system =
-        services.ports().into_iter().chain(neighbours.serves_plain_http.then_some(PLAIN_HTTP));
+    let system = system.iter().copied().chain(neighbours.serves_plain_http.then_some(PLAIN_HTTP));
     // With a policy that drops, `nft flush table` would lock everybody out.
     let mut input = [
         "type filter hook input priority filter; policy accept",
@@ -211,7 +192,7 @@ mod tests {
         let cards = Cards::of(&links, &addresses, &[1].into());
         assert_eq!((&*cards.private, cards.outer.len()), (&["lan".to_owned()][..], 4));
 
-        let script = script(&[], &Neighbours::default(), &Services::default(), &cards);
+        let script = script(&[], &Neighbours::default(), &[], &cards);
         assert!(
             script.contains(r#"iifname != "br-nat" iifname "br-*" accept"#) && is_whole(&script)
         );
@@ -222,12 +203,8 @@ mod tests {
         let leases = ["203.0.113.5", "203.0.113.5/32", "1.1.1.1 } accept; flush ruleset"]
             .map(str::to_owned)
             .into();
-        let script = script(
-            &[],
-            &Neighbours { leases, ..Neighbours::default() },
-            &Services::default(),
-            &Cards::default(),
-        );
+        let script =
+            script(&[], &Neighbours { leases, ..Neighbours::default() }, &[], &Cards::default());
         assert!(
             script.contains("ip saddr { 203.0.113.5/32 } accept") && !script.contains("flush"),
             "{script}"

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 use crate::agent::Agent;
-use crate::agent::firewall::rules::{self, Cards, Neighbours, REMOVAL, Services};
+use crate::agent::firewall::rules::{self, Cards, Neighbours, REMOVAL};
 use crate::agent::firewall::sockets;
 use crate::error::Result;
 use crate::settings::now;
@@ -20,7 +20,7 @@ use base::net::{Net as _, TokioNet};
 use base::tasks::Tasks;
 use provision::wire::kubernetes;
 use rpc::mirror::{self, Change, Values};
-use rpc::wire::firewall::{Firewall, OPENINGS_FILE, OPENINGS_MAX, Opening};
+use rpc::wire::firewall::{Firewall, OPENINGS_FILE, OPENINGS_MAX, Opening, SSH_PORT, system_ports};
 use rpc::wire::isolation::{RANGE_KEY, parse_range};
 use rpc::wire::prefixes::{ISSUERS, NETWORK};
 use rpc::wire::settings::{FIREWALL, Settings};
@@ -30,6 +30,7 @@ const RULES: &str = "/var/lib/corebox/trust/firewall.nft";
 /// File with the [`Neighbours`].
 const NEIGHBOURS: &str = "/var/lib/corebox/trust/neighbours.json";
 const NFT: &str = "/usr/sbin/nft";
+const APISERVER: Opening = Opening::tcp(6443);
 
 /// Time for which a machine tries openings that the owner's command has not confirmed.
 pub(crate) const TRIAL_TIME: Duration = Duration::from_mins(1);
@@ -68,7 +69,7 @@ pub(crate) struct Warden<'a> {
     neighbours: Neighbours,
     /// flannel's keys, and vulcand's account for ACME.
     followed: Option<[Followed; 2]>,
-    services: Services,
+    has_kubernetes: bool,
     sockets: BTreeSet<Opening>,
     /// Sockets at the last answer of sshd about its ports.
     asked_with: Option<BTreeSet<Opening>>,
@@ -90,13 +91,12 @@ impl<'a> Warden<'a> {
         configured: Option<Vec<Opening>>,
         saved: &Settings,
     ) -> Self {
-        let neighbours: Neighbours = agent.read_or_default(NEIGHBOURS);
         Self {
             agent,
             configured,
-            services: Services { ssh_ports: neighbours.ssh_ports.clone(), has_kubernetes: false },
-            neighbours,
+            neighbours: agent.read_or_default(NEIGHBOURS),
             followed: None,
+            has_kubernetes: false,
             sockets: BTreeSet::new(),
             asked_with: None,
             trial: saved.0.get(FIREWALL.name).map(|entry| (entry.serial, Instant::now())),
@@ -163,7 +163,7 @@ impl<'a> Warden<'a> {
             None if !was_on => return Ok(()),
             None => REMOVAL.to_owned(),
             Some(open) => {
-                rules::script(open, &self.neighbours, &self.services, &self.cards().await?)
+                rules::script(open, &self.neighbours, &self.own_ports(), &self.cards().await?)
             }
         };
         if open.is_some() && self.checked_at.elapsed() >= CHECK_INTERVAL {
@@ -199,9 +199,17 @@ impl<'a> Warden<'a> {
         Ok(Cards::of(&links, &all.addresses().await?, &uplinks))
     }
 
+    /// Returns the ports of the system that are open to all, with or without ACME.
+    fn own_ports(&self) -> Vec<Opening> {
+        let ssh = &self.neighbours.ssh_ports;
+        let mut all = system_ports(ssh.iter().copied().chain(ssh.is_empty().then_some(SSH_PORT)));
+        all.extend(self.has_kubernetes.then_some(APISERVER));
+        all
+    }
+
     /// Returns the ports that have a listener, and that a firewall without openings closes.
     pub(crate) fn listening(&self) -> Vec<Opening> {
-        let mut system = self.services.ports();
+        let mut system = self.own_ports();
         // Only the cluster's machines use it, and they pass.
         system.push(Opening::tcp(rpc::wire::backups::PORT));
         self.sockets
@@ -233,7 +241,7 @@ impl<'a> Warden<'a> {
 
     async fn look_at_services(&mut self) {
         let agent = self.agent;
-        self.services.has_kubernetes = agent.root.at(kubernetes::SETTINGS).exists();
+        self.has_kubernetes = agent.root.at(kubernetes::SETTINGS).exists();
         self.sockets = sockets::listening(&agent.root.at("/proc/net"));
         if self.asked_with.as_ref() == Some(&self.sockets) {
             return;
@@ -250,8 +258,8 @@ impl<'a> Warden<'a> {
         // sshd keeps its ports until it reads its config again, and a failed question closes none.
         let stays =
             |port: &&u16| self.asked_with.is_none() || self.sockets.contains(&Opening::tcp(**port));
-        ports.extend(self.services.ssh_ports.iter().filter(stays));
-        (self.services.ssh_ports, self.neighbours.ssh_ports) = (ports.clone(), ports);
+        ports.extend(self.neighbours.ssh_ports.iter().filter(stays));
+        self.neighbours.ssh_ports = ports;
     }
 }
 
