@@ -5,6 +5,7 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
+use crate::admin::rotation;
 use base::cli::context::Members;
 use base::net::tls::{Holder, Issued, Role, uncertified};
 use rpc::wire::trust::{Certified, Rotation, Step, Token};
@@ -71,10 +72,7 @@ impl Identity {
     /// Returns `true` if a step of a rotation needs certificates from the store.
     pub(super) fn is_behind(&self, wanted: &Rotation) -> bool {
         let has_only_it = self.authorities.keys().eq([&wanted.to]);
-        let has_taken = self
-            .rotation
-            .as_ref()
-            .is_some_and(|taken| taken.to == wanted.to && taken.step >= wanted.step);
+        let has_taken = rotation::has_taken(self.rotation.as_ref(), &wanted.to, wanted.step);
         // A backup can have an earlier rotation. After the end of a later one, the store would not have answered.
         let is_history =
             wanted.step == Step::Finished && !self.authorities.contains_key(&wanted.to);

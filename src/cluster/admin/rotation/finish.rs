@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{REENCRYPT, announce, first_token, has_access, reseal};
+use super::{REENCRYPT, announce, first_token, has_access, has_taken, reseal};
 use crate::admin::directory_copy;
 use crate::admin::founding::{self, MemberFile};
 use crate::admin::owner::Owner;
@@ -19,7 +19,7 @@ use base::wait;
 use rpc::document;
 use rpc::wire::settings::ENDED;
 use rpc::wire::trust::{
-    CLIENTS, Call, Client, REPORTS, Renewal, Rotation, Step, TOKENS, fingerprint, is_machine_id,
+    CLIENTS, Call, Client, REPORTS, Renewal, Step, TOKENS, fingerprint, is_machine_id,
 };
 
 /// Timeout for all machines to take a step. A worker looks every five seconds.
@@ -267,19 +267,17 @@ async fn await_step(
 }
 
 async fn look(store: &Store, to: &str, step: Step) -> Result<Behind> {
-    let has_taken = |taken: &Option<Rotation>| {
-        taken.as_ref().is_some_and(|taken| taken.to == to && taken.step >= step)
-    };
     let mut behind = Behind::default();
     let each = store.each_member(Call::Sync).await?;
     for (member, status) in &each {
-        if !status.as_ref().is_ok_and(|status| has_taken(&status.rotation)) {
+        if !status.as_ref().is_ok_and(|status| has_taken(status.rotation.as_ref(), to, step)) {
             behind.members.push(member.name.clone());
         }
     }
     behind.has_quorum = 2 * behind.members.len() < each.len();
     for machine in machines::list(store).await? {
-        if machine.standing != Standing::Revoked && !has_taken(&machine.rotation) {
+        if machine.standing != Standing::Revoked && !has_taken(machine.rotation.as_ref(), to, step)
+        {
             behind.machines.insert(machine.id.clone(), machine.label());
         }
     }

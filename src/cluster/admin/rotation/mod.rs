@@ -273,10 +273,15 @@ async fn renew(store: &Store, secret: &Secret, clients: &BTreeMap<String, Client
     each.buffer_unordered(CONCURRENT_WRITES_MAX).try_collect().await
 }
 
+/// Returns `true` if the last step that was taken is this one of the rotation to a secret, or a later one.
+pub(crate) fn has_taken(last: Option<&Rotation>, to: &str, step: Step) -> bool {
+    last.is_some_and(|last| last.to == to && last.step >= step)
+}
+
 /// Writes a step, unless a later one is there.
 async fn announce(store: &Store, to: &str, step: Step) -> Result<()> {
     let advance = |taken: &mut Option<Rotation>| {
-        if taken.as_ref().is_none_or(|taken| taken.to != to || taken.step < step) {
+        if !has_taken(taken.as_ref(), to, step) {
             *taken = Some(Rotation { to: to.to_owned(), step });
         }
     };
