@@ -22,7 +22,7 @@ use base::url::Url;
 use rpc::document::{self, ABSENT};
 use rpc::keys::Keys;
 use rpc::keys_http::KeysClient;
-use rpc::members_http::{Member, MembersClient};
+use rpc::members_http::{Change, Member, MembersClient};
 use rpc::trust_http::{TrustClient, TrustError};
 use rpc::wire::settings::{Notice, SETTINGS, Settings};
 use rpc::wire::trust::{Call, ClusterIdentity, IDENTITY, MemberStatus, fingerprints, is_of_secret};
@@ -108,6 +108,11 @@ impl Store {
         Ok(self.members_client().list(&self.api.endpoints).await?)
     }
 
+    pub(crate) async fn change_members(&self, change: &Change) -> Result<()> {
+        self.members_client().change(&self.api.endpoints, change).await?;
+        Ok(())
+    }
+
     /// Returns the addresses that the members advertise.
     pub(crate) async fn advertised(&self) -> Result<Members> {
         let urls: Vec<_> = self
@@ -149,14 +154,9 @@ impl Store {
         let advertised = advertised.filter_map(|url| url.parse::<Url>().ok());
         let mut urls: Vec<_> =
             advertised.map(|url| Url { origin: url.origin.with_tls(), ..url }).collect();
-        urls.extend(
-            self.api
-                .endpoints
-                .iter()
-                .filter(|url| !urls.contains(url))
-                .cloned()
-                .collect::<Vec<_>>(),
-        );
+        let mut others = self.api.endpoints.clone();
+        others.retain(|url| !urls.contains(url));
+        urls.extend(others);
         let ask = async |url: &Url| {
             let client = TrustClient { http: self.api.http.clone(), endpoints: vec![url.clone()] };
             client.call::<MemberStatus>(call, "", &()).await

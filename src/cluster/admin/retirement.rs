@@ -160,10 +160,7 @@ impl Retirement {
                 .await?;
         }
         if let Some(member) = &self.member {
-            store
-                .members_client()
-                .change(&store.api.endpoints, &Change::remove(&member.id))
-                .await?;
+            store.change_members(&Change::remove(&member.id)).await?;
         }
         self.forget(&store).await?;
         store.notify("machine", &machine.name(), "is retired").await;

@@ -27,7 +27,7 @@ pub struct Awaited {
 
 impl Awaited {
     /// Asks the members. Returns `None` if no member serves clients without TLS.
-    pub async fn of(store: &Store) -> std::result::Result<Option<Self>, CommandError> {
+    pub async fn of(store: &Store) -> Result<Option<Self>> {
         let each = store.each_member(Call::Status).await?;
         if !each.iter().any(|(_, status)| status.as_ref().is_ok_and(|status| status.is_open)) {
             return Ok(None);
@@ -45,7 +45,7 @@ impl Awaited {
     }
 
     /// Like [`Self::of`], but takes the word of the endpoints that answer in time. A context may name one that is gone.
-    pub async fn if_open(store: &Store) -> std::result::Result<Option<Self>, CommandError> {
+    pub async fn if_open(store: &Store) -> Result<Option<Self>> {
         let statuses = store.statuses().await;
         let is_closed = !statuses.is_empty() && statuses.iter().all(|status| !status.is_open);
         if is_closed { Ok(None) } else { Self::of(store).await }
@@ -85,10 +85,7 @@ pub(crate) async fn secure(store: &Store, is_now: bool) -> Result<()> {
     if let Some(first) = members.first().filter(|_| members.iter().all(is_plain)) {
         let urls: Vec<_> =
             first.peer_urls.iter().map(|url| url.replacen("http://", "https://", 1)).collect();
-        store
-            .members_client()
-            .change(&store.api.endpoints, &Change::update(&first.id, &urls))
-            .await?;
+        store.change_members(&Change::update(&first.id, &urls)).await?;
     }
     let awaited = wait::until(CLOSE_TIMEOUT, || Awaited::of(store), Option::is_none).await?;
     awaited.map_or(Ok(()), |awaited| Err(CommandError::Open(awaited.to_string())))

@@ -222,14 +222,9 @@ impl Worker<'_> {
     /// Returns the first member that answers with a quorum, and the rotation. The gateway then uses it.
     async fn probe(&self) -> Result<(Store, Option<Rotation>)> {
         let mut known = self.identity.members.urls();
-        known.extend(
-            self.settings
-                .members
-                .urls()
-                .into_iter()
-                .filter(|url| !known.contains(url))
-                .collect::<Vec<_>>(),
-        );
+        let mut others = self.settings.members.urls();
+        others.retain(|url| !known.contains(url));
+        known.extend(others);
         if known.is_empty() {
             known = self.settings.members.find(&plain_client()).await?;
         }
