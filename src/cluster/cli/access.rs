@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use crate::admin::rotation::{self, short_key};
 use crate::admin::{founding, tokens};
-use crate::cli::settings::{configured_keys, folder, spread};
+use crate::cli::settings::{configured_keys, spread, write_to_folder};
 use crate::cli::{
     by, context, format, group, name_argument, option, seconds, switch, text, texts, verb,
 };
@@ -77,10 +77,8 @@ pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Resu
                 let cells =
                     |row: &Row| vec![row.name.clone(), row.role.clone(), row.detail.clone()];
                 let rows = rows(&store, output).await?;
-                output.listing(
-                    format(matches),
-                    &Listing { headers: &["NAME", "ROLE", "DETAIL"], rows: &rows, cells },
-                );
+                let headers = &["NAME", "ROLE", "DETAIL"];
+                output.listing(format(matches), &Listing { headers, rows: &rows, cells });
             }
             "revoke" if is_key => Box::pin(revoke_key(&store, name, output)).await?,
             "revoke" => Box::pin(revoke(&store, name, output)).await?,
@@ -341,12 +339,10 @@ async fn revoke(store: &Store, name: &str, output: &mut Output) -> Result<()> {
         output.line("An admin can read the cluster's secret. If this one may have, run `corebox cluster rotate`.");
     }
 
-    if !keys.is_empty() {
-        return spread(store, &after, output).await;
-    }
-    match folder(store) {
-        Some(folder) => folder.write_settings(store, &after).await,
-        None => Ok(()),
+    if keys.is_empty() {
+        write_to_folder(store, &after).await
+    } else {
+        spread(store, &after, output).await
     }
 }
 

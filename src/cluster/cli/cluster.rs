@@ -11,8 +11,8 @@ use crate::admin::recovery::Recovery;
 use crate::admin::rotation::{Absent, Delivery, Finish};
 use crate::admin::{directory_copy, securing};
 use crate::cli::{
-    cluster_folder, consent, group, list, name_argument, option, settings, switch, text, texts,
-    verb,
+    DIRECTORY_HELP, cluster_folder, consent, directory_option, group, list, name_argument, option,
+    settings, switch, text, texts, verb,
 };
 use crate::error::{CommandError, Result, invalid};
 use crate::machines;
@@ -76,7 +76,7 @@ pub(super) fn command() -> Command {
             list("server", "HOSTS", "Members, as this computer reaches them").required(true),
         ]),
         verb("config", "Update the members and the settings in the configs, and the context")
-            .arg(name("Directory of the cluster [default: the name of the context]")),
+            .arg(name(DIRECTORY_HELP)),
         verb("recover", "On a member: recover from quorum loss, or restore a backup").args([
             option(
                 "from",
@@ -91,7 +91,7 @@ pub(super) fn command() -> Command {
                 .default_value("/var/lib/etcd2"),
         ]),
         verb("rotate", "Rotate the secret without downtime").args([
-            name("Directory of the cluster [default: the name of the context]"),
+            name(DIRECTORY_HELP),
             switch("yes", "Do not ask who keeps their access, or who is cut off"),
             switch("by-ssh", "Give the new secret to the members by ssh, in place of a new config")
                 .conflicts_with("finish"),
@@ -100,11 +100,11 @@ pub(super) fn command() -> Command {
         ]),
         verb("confirm-copy", "After a rotation, confirm a new copy of the cluster's directory").args([
             Arg::new("copy").value_name("PATH").help("The copy, which is verified [default: take your word for it]"),
-            option("directory", "DIR", "Directory of the cluster [default: the name of the context]"),
+            directory_option(),
             switch("yes", "Do not ask about a copy that is not verified"),
         ]),
         verb("reseal", "Re-encrypt secrets after restoring an older backup")
-            .arg(name("Directory of the cluster [default: the name of the context]")),
+            .arg(name(DIRECTORY_HELP)),
         verb(
             "secure",
             "Check that the migration to TLS is complete; exits with 1 if not",

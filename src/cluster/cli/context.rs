@@ -94,14 +94,8 @@ pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Resu
                     members.unwrap_or_else(|| row.members.hosts.join(",")),
                 ]
             };
-            output.listing(
-                format(matches),
-                &Listing {
-                    headers: &["NAME", "IN USE", "USER", "ROLE", "KEY", "MEMBERS"],
-                    rows: &rows,
-                    cells,
-                },
-            );
+            let headers = &["NAME", "IN USE", "USER", "ROLE", "KEY", "MEMBERS"];
+            output.listing(format(matches), &Listing { headers, rows: &rows, cells });
         }
         "use" if matches.get_flag("none") => contexts.select(None)?,
         "use" => {

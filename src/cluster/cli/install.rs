@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use crate::admin::owner::Owner;
-use crate::cli::{cluster_folder, consent, option, switch, text, texts, verb};
+use crate::cli::{cluster_folder, consent, directory_option, option, switch, text, texts, verb};
 use crate::error::Result;
 use crate::install::Request;
 use base::cli::context::Contexts;
@@ -28,7 +28,7 @@ pub(super) fn commands() -> [Command; 2] {
         switch("overwrite", "Erase a disk even if it has CoreBox, with the data of its machine"),
         option("member", "HOST", "Make the server a member at this address [default: if the configs list one of its own]"),
         option("kernel-options", "OPTIONS", "Options that each boot adds to the kernel command line").value_parser(KernelOptions::parse),
-        option("directory", "DIR", "Directory of the cluster [default: the name of the context]"),
+        directory_option(),
         switch("no-kexec", "Write the disk from a rescue system, without a preflight check of the new system"),
         switch("plan", "Only show what would be erased"),
         switch("yes", "Do not ask"),

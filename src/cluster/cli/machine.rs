@@ -6,8 +6,8 @@ use crate::admin::owner::Owner;
 use crate::admin::retirement::{Data, Retirement};
 use crate::admin::tokens;
 use crate::cli::{
-    cluster, cluster_folder, consent, format, group, install, name_argument, option, settings,
-    switch, text, verb,
+    cluster, cluster_folder, consent, directory_option, format, group, install, name_argument,
+    option, settings, switch, text, verb,
 };
 use crate::error::{CommandError, Result};
 use crate::machines::{self, Machine, Standing};
@@ -50,11 +50,7 @@ pub(super) fn command() -> Command {
                 option("role", "ROLE", "A member gets the cluster's secret")
                     .value_parser(["member", "worker"])
                     .required(true),
-                option(
-                    "directory",
-                    "DIR",
-                    "Directory of the cluster [default: the name of the context]",
-                ),
+                directory_option(),
                 switch("yes", "Do not ask about its host key"),
             ]),
         ])

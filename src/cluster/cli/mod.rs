@@ -24,6 +24,8 @@ use base::cli::output::{Format, Output};
 use base::exit::{Exit, report};
 use rpc::wire::report::Observed;
 
+const DIRECTORY_HELP: &str = "Directory of the cluster [default: the name of the context]";
+
 /// Function that keeps finding the problems of this machine. `corebox status` has it, which stands above this crate.
 pub type Watcher = fn(watch::Sender<Observed>) -> Pin<Box<dyn Future<Output = !>>>;
 
@@ -86,6 +88,10 @@ fn list(name: &'static str, shown: &'static str, help: &'static str) -> Arg {
 
 fn switch(name: &'static str, help: &'static str) -> Arg {
     Arg::new(name).long(name).help(help).action(ArgAction::SetTrue)
+}
+
+fn directory_option() -> Arg {
+    option("directory", "DIR", DIRECTORY_HELP)
 }
 
 /// Reads a time such as `90d` or `1h30m`.

@@ -374,10 +374,13 @@ pub(super) fn folder(store: &Store) -> Option<Folder> {
 /// Adds a revoked worker or token to the settings and to the cluster's directory, which outlast a restore.
 pub(super) async fn remember_revocation(store: &Store, id: &str) -> Result<()> {
     let all = settings::change(store, |all, now| all.add_revoked(id, now)).await?;
-    match folder(store) {
-        Some(folder) => folder.write_settings(store, &all).await,
-        None => Ok(()),
-    }
+    write_to_folder(store, &all).await
+}
+
+/// Brings settings into the cluster's directory, if that is here.
+pub(super) async fn write_to_folder(store: &Store, settings: &Settings) -> Result<()> {
+    let Some(folder) = folder(store) else { return Ok(()) };
+    folder.write_settings(store, settings).await
 }
 
 /// Brings new settings into the cluster's directory, and waits for the machines.

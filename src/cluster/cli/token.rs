@@ -66,14 +66,8 @@ pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Resu
                     ]
                 };
                 let rows = valid(&store).await?;
-                output.listing(
-                    format(matches),
-                    &Listing {
-                        headers: &["ID", "EXPIRES", "USES LEFT", "METADATA", "MADE BY"],
-                        rows: &rows,
-                        cells,
-                    },
-                );
+                let headers = &["ID", "EXPIRES", "USES LEFT", "METADATA", "MADE BY"];
+                output.listing(format(matches), &Listing { headers, rows: &rows, cells });
             }
             _ => {
                 let typed = text(matches, "name");
