@@ -62,9 +62,8 @@ impl Target {
     async fn ask(&self, flag: &str, input: String) -> Result<Vec<u8>> {
         let Self { label, address, host_key, members, .. } = self;
         let hosts = tempfile::NamedTempFile::new()?;
-        std::fs::write(hosts.path(), format!("machine {host_key}\n"))?;
 
-        let mut options = pinned_to(hosts.path());
+        let mut options = pinned_to(hosts.path(), host_key)?;
         options.push("ControlPath=none".to_owned());
         let command = format!("sudo corebox trust-agent {flag}");
         let ended = ssh(&options, (address, members), &command, &input).await?;
@@ -102,9 +101,11 @@ impl Target {
     }
 }
 
-/// Returns the options with which `ssh` accepts only the key of the host `machine` in a file. A shared connection of
+/// Writes a host key to a file, and returns the options with which `ssh` accepts only that. A shared connection of
 /// the user's would go around them.
-pub(crate) fn pinned_to(known_hosts: &Path) -> Vec<String> {
+pub(crate) fn pinned_to(known_hosts: &Path, host_key: &str) -> std::io::Result<Vec<String>> {
+    std::fs::write(known_hosts, format!("machine {host_key}\n"))?;
+
     let known = format!("UserKnownHostsFile=\"{}\"", known_hosts.display());
     let options = [
         &known,
@@ -116,7 +117,7 @@ pub(crate) fn pinned_to(known_hosts: &Path) -> Vec<String> {
         "HostKeyAlias=machine",
         "StrictHostKeyChecking=yes",
     ];
-    options.map(str::to_owned).into()
+    Ok(options.map(str::to_owned).into())
 }
 
 /// Runs a command as `core`. If this computer does not reach a private address, one of the `members` carries the

@@ -113,8 +113,8 @@ impl DiskMark {
             Self(columns[..count].iter().map(|it| ((*it).to_owned(), disk.text(it))).collect())
         };
 
-        let marks = [mark(3), mark(4)].into_iter().skip(usize::from(is_blank && all.len() > 1));
-        let unique = marks.into_iter().find(|mark| mark.find(all).is_ok());
+        let mut marks = [mark(3), mark(4)].into_iter().skip(usize::from(is_blank && all.len() > 1));
+        let unique = marks.find(|mark| mark.find(all).is_ok());
         unique.ok_or_else(|| {
             format!(
                 "nothing tells /dev/{} from another disk: it has no serial or table of its own",

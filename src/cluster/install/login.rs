@@ -59,10 +59,7 @@ impl Login {
     /// Returns the login of `core` to the same server, which must show this host key.
     pub(super) fn pinned(server: &str, host_key: &str) -> io::Result<Self> {
         let files = tempfile::tempdir()?;
-        let known_hosts = files.path().join("known_hosts");
-        std::fs::write(&known_hosts, format!("machine {host_key}\n"))?;
-
-        let mut options = pinned_to(&known_hosts);
+        let mut options = pinned_to(&files.path().join("known_hosts"), host_key)?;
         options.extend(
             ["User=core", "PreferredAuthentications=publickey", "PubkeyAuthentication=yes"]
                 .map(str::to_owned),

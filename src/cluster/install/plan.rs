@@ -172,18 +172,12 @@ impl Plan {
             own_addresses(entry, &reached, &network.addresses, cluster)
                 .map(|text| ("network.conf".to_owned(), text)),
         );
-        files.insert(
-            "cloud-config.yml".to_owned(),
-            first_config(survey.fact("hostname"), &cluster.ssh_keys),
-        );
-        files.insert(
-            "etc/ssh/sshd_config.d/05-install.conf".to_owned(),
-            sshd_config(survey.fact("connection")),
-        );
-        files.insert(
-            "no-user-data".to_owned(),
-            "The provider's user-data was written for another system.\n".to_owned(),
-        );
+        let others = [
+            ("cloud-config.yml", first_config(survey.fact("hostname"), &cluster.ssh_keys)),
+            ("etc/ssh/sshd_config.d/05-install.conf", sshd_config(survey.fact("connection"))),
+            ("no-user-data", "The provider's user-data was written for another system.\n".into()),
+        ];
+        files.extend(others.map(|(path, text)| (path.to_owned(), text)));
 
         let role =
             entry.map_or("a worker".to_owned(), |entry| format!("the member {}", entry.name));
@@ -228,11 +222,10 @@ fn own_addresses(
     let is_found =
         |ip: &IpAddr| cluster.finds_addresses && cluster.named.is_none() && own.contains(ip);
     let address = entry.and_then(Host::ipv4).filter(|ip| !is_found(ip));
-    let has_public = own.iter().any(|ip| ip.is_ipv4() && is_public(*ip));
-    let public = reached.ipv4().filter(|ip| is_public(*ip) && (!has_public || own.contains(ip)));
+    let count = own.iter().filter(|ip| ip.is_ipv4() && is_public(**ip)).count();
+    let public = reached.ipv4().filter(|ip| is_public(*ip) && (count == 0 || own.contains(ip)));
 
     // An address of its own needs no line if it is the only public one.
-    let count = own.iter().filter(|ip| ip.is_ipv4() && is_public(**ip)).count();
     let lines = [("address", address), ("public-address", public.filter(|_| count != 1))];
     let text: String =
         lines.into_iter().filter_map(|(key, ip)| Some(format!("{key}={}\n", ip?))).collect();

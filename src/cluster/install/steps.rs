@@ -1,7 +1,7 @@
 //! The steps from the owner's consent to machines in the cluster.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
@@ -121,7 +121,7 @@ impl Steps<'_> {
             usize::try_from(self.release.parts[INITRD].bytes.wrapping_neg() % 4)
                 .unwrap_or(0)
         ];
-        let archive = [padding, oem_archive(files.iter())].concat();
+        let archive = [padding, oem_archive(files)].concat();
         put_bytes(old, &format!("{STAGE}/oem.cpio"), &archive).await.map_err(failed)
     }
 
@@ -242,10 +242,7 @@ impl Steps<'_> {
             }
         };
 
-        let failed = |why: Failure| InstallError::NotWritten {
-            server: server.name.clone(),
-            why: why.to_string(),
-        };
+        let failed = |why: Failure| not_written(server, &why);
         let config =
             if server.entry().is_some() { self.folder.member() } else { self.folder.worker() };
         put_bytes(login, CONFIG, founding::read(&config)?.as_bytes()).await.map_err(failed)?;
@@ -259,7 +256,7 @@ impl Steps<'_> {
 
     /// Waits until a server runs from its disk. `writer` is the login to the system that writes it.
     async fn await_boot(&self, server: &Server, writer: &Login) -> Result<()> {
-        let (name, started) = (server.name.clone(), Instant::now());
+        let started = Instant::now();
         let (mut login, mut gone_at) = (writer, None);
         loop {
             let asked = Instant::now();
@@ -272,19 +269,12 @@ impl Steps<'_> {
 
             match found {
                 Ok(State::Other) | Err(Failure::OtherHostKey) => {
-                    let why = "another system has started".to_owned();
-                    return Err(InstallError::NoBoot { server: name, why }.into());
+                    return Err(no_boot(server, &"another system has started"));
                 }
                 Ok(State::Booted(_) | State::Joined(_)) => break,
-                Ok(State::Failed(why)) => {
-                    return Err(InstallError::NotWritten { server: name, why }.into());
-                }
+                Ok(State::Failed(why)) => return Err(not_written(server, &why)),
                 Ok(State::Writing) if started.elapsed() > WRITE_TIMEOUT => {
-                    return Err(InstallError::NotWritten {
-                        server: name,
-                        why: "it takes more than an hour".to_owned(),
-                    }
-                    .into());
+                    return Err(not_written(server, &"it takes more than an hour"));
                 }
                 Ok(State::Writing) => gone_at = None,
                 Err(why) => {
@@ -293,9 +283,7 @@ impl Steps<'_> {
                         Instant::now()
                     });
                     if since.elapsed() > BOOT_TIMEOUT {
-                        return Err(
-                            InstallError::NoBoot { server: name, why: why.to_string() }.into()
-                        );
+                        return Err(no_boot(server, &why));
                     }
                     login = &server.login;
                 }
@@ -404,7 +392,7 @@ async fn put_bytes(login: &Login, path: &str, bytes: &[u8]) -> std::result::Resu
 }
 
 /// Returns the archive that `corebox-init` copies to `/oem`.
-fn oem_archive<'a>(files: impl Iterator<Item = (&'a String, &'a String)>) -> Vec<u8> {
+fn oem_archive(files: &BTreeMap<String, String>) -> Vec<u8> {
     let (mut archive, mut folders) = (Archive::default(), BTreeSet::new());
     for (path, text) in files {
         let path = format!("live/oem/{path}");
@@ -448,4 +436,12 @@ fn no_switch(server: &Server, why: &dyn std::fmt::Display) -> CommandError {
 
 fn no_proof(server: &Server, why: &dyn std::fmt::Display) -> CommandError {
     InstallError::NoProof { server: server.name.clone(), why: why.to_string() }.into()
+}
+
+fn not_written(server: &Server, why: &dyn std::fmt::Display) -> CommandError {
+    InstallError::NotWritten { server: server.name.clone(), why: why.to_string() }.into()
+}
+
+fn no_boot(server: &Server, why: &dyn std::fmt::Display) -> CommandError {
+    InstallError::NoBoot { server: server.name.clone(), why: why.to_string() }.into()
 }
