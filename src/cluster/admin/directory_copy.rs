@@ -107,28 +107,16 @@ pub(crate) async fn confirm(
     let checked = cluster.check(&confirmed.fingerprint);
     checked.map_err(|fault| CommandError::BadCopy(shown.0.clone(), fault))?;
 
-    let mut losses = Vec::new();
-    if copy.is_none() {
-        losses.push(
-            "no copy is verified, and those from before the rotation no longer open the backups"
-                .to_owned(),
-        );
-    } else if original
-        .authorities()
-        .unwrap_or_default()
-        .difference(&shown.authorities()?)
-        .next()
-        .is_some()
-    {
-        losses.push(
-            "the copy lacks some of `former-secrets`, which older backups of the store need"
-                .to_owned(),
-        );
-    }
-    if !losses.is_empty() {
-        consent
-            .get(&losses, "Do you keep a complete copy of the present directory?", output)
-            .await?;
+    let loss = if copy.is_none() {
+        Some("no copy is verified, and those from before the rotation no longer open the backups")
+    } else if original.authorities().unwrap_or_default().is_subset(&shown.authorities()?) {
+        None
+    } else {
+        Some("the copy lacks some of `former-secrets`, which older backups of the store need")
+    };
+    if let Some(loss) = loss {
+        let question = "Do you keep a complete copy of the present directory?";
+        consent.get(&[loss.to_owned()], question, output).await?;
     }
 
     settings::change(store, |all, now| all.set(&DIRECTORY_COPY, &confirmed, now)).await?;

@@ -7,7 +7,7 @@ use crate::error::{CommandError, Result};
 use crate::store::Store;
 use base::cli::context::{Access, Contexts, Members};
 use base::cli::output::Output;
-use base::net::tls::{Issued, Secret};
+use base::net::tls::Secret;
 use provision::wire::trust::Membership;
 use rpc::wire::trust::{ROTATION, Rotation, Step, fingerprint};
 
@@ -63,8 +63,7 @@ impl<'a> Owner<'a> {
                 return Err(CommandError::NoContext);
             }
         };
-        let key: Option<&Issued> = known.as_ref().map(|known| &known.own);
-        founding::owner_access(secrets, members, key)
+        founding::owner_access(secrets, members, known.as_ref().map(|known| &known.own))
     }
 
     pub(super) fn save_context(&self, file: &MemberFile, secrets: &[&str]) -> Result<()> {

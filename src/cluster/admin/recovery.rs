@@ -293,7 +293,9 @@ fn saved_values(snapshot: &Path, paths: &[String]) -> Result<Values> {
         tree.or_else(|error| invalid(format!("the backup cannot be restored: {}", chain(&error))))?;
 
     let found = paths.iter().filter_map(|path| tree.get(path, Depth::All, Timestamp::EPOCH).ok());
-    Ok(values_of(found.map(|event| (&event).into())))
+    let nodes: Vec<_> = found.filter_map(|event| Event::from(&event).node).collect();
+    let values = nodes.iter().flat_map(leaves);
+    Ok(values.map(|(path, value)| (path.to_owned(), value.to_owned())).collect())
 }
 
 /// Returns the same from the running store, which needs no quorum for that.
@@ -304,9 +306,4 @@ async fn stored_values(store: &Store, paths: &[String]) -> Option<Values> {
         found.extend(entries.into_iter().map(|(path, entry)| (path, entry.value)));
     }
     Some(found)
-}
-
-fn values_of(events: impl Iterator<Item = Event>) -> Values {
-    let nodes: Vec<_> = events.filter_map(|event| event.node).collect();
-    nodes.iter().flat_map(leaves).map(|(path, value)| (path.to_owned(), value.to_owned())).collect()
 }

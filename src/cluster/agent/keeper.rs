@@ -28,7 +28,7 @@ use provision::wire::kept::{COPY, SEED, SUCCESSOR, SettingsCopy, Successor};
 use provision::wire::trust::AgentSettings;
 use rpc::mirror::{self, Change};
 use rpc::wire::report::{KEYS_MAX, MachineState, sentence};
-use rpc::wire::settings::{RETIRED, SETTINGS, Settings};
+use rpc::wire::settings::{BACKUP, RETIRED, SETTINGS, Settings};
 use rpc::wire::trust::{Token, fingerprints};
 
 /// Time after which the effects are checked again. A config that is applied again writes Docker's file anew.
@@ -85,9 +85,8 @@ impl<'a> Keeper<'a> {
         // At the first boot, sshd starts before the config is applied.
         let has_drop_in = logins::has_list(agent) || agent.root.at(NO_PASSWORDS).exists();
         pending.extend(has_drop_in.then_some(Reader::Sshd));
-        pending
-            .extend(copy.settings.get(&rpc::wire::settings::BACKUP).map(|_| Reader::BackupTimer));
-        pending.retain(|reader| has_secret || *reader != Reader::BackupTimer);
+        let makes_backups = has_secret && copy.settings.get(&BACKUP).is_some();
+        pending.extend(makes_backups.then_some(Reader::BackupTimer));
         let outcome = watch::Sender::default();
         let firewall = Warden::new(agent, own.firewall.clone(), &copy.settings);
         let mut keeper = Self { agent, id, own, has_secret, copy, pending, firewall, outcome };
