@@ -457,6 +457,8 @@ mod tests {
         assert_matches!(texts[..], [first, "node2 is unhealthy"] if first.starts_with("node2 is lost"), "{texts:?}");
 
         register(&mut findings, "new", "10.0.0.2");
-        assert_eq!(table(&findings).row(Promise::Machines).unwrap().verdict(), Verdict::Kept);
+        let machines =
+            table(&findings).rows.into_iter().find(|row| row.promise == Promise::Machines);
+        assert_eq!(machines.unwrap().verdict(), Verdict::Kept);
     }
 }

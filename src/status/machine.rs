@@ -115,13 +115,13 @@ pub(crate) async fn all(access: &Result<Arc<ClusterAccess>, String>) -> Table {
     rows.extend(kubernetes.into_iter().chain(of_balancer(&balancer, keys, now)));
     rows.extend(network.as_ref().map(|network| match network {
         Ok(status) => own_rows::network(status, &names, now),
-        Err(why) => silent(Promise::Network, why, "systemctl status flanneld"),
+        Err(why) => Row::silent(Promise::Network, why, "systemctl status flanneld"),
     }));
 
     match &fleet {
         Some(Ok(inventory)) => rows.extend(of_fleet(inventory, &names, keys, is_secured, now)),
         Some(Err(why)) => rows.extend([
-            silent(Promise::Machines, why, FLEET_COMMAND),
+            Row::silent(Promise::Machines, why, FLEET_COMMAND),
             Row::unknown(Promise::Services, "fleet does not answer", FLEET_COMMAND),
         ]),
         None => {}
@@ -134,20 +134,13 @@ pub(crate) async fn all(access: &Result<Arc<ClusterAccess>, String>) -> Table {
         Some(Err(why)) => rows.push(standing::out_of_reach(why)),
         None if fleet.is_none() && network.is_none() && !Path::new(OWN_SYSTEM).exists() => {
             let why = "no context is in use, and this is no machine of a cluster";
-            rows.push(silent(Promise::Store, why, "corebox context list"));
+            rows.push(Row::silent(Promise::Store, why, "corebox context list"));
         }
         None => {}
     }
 
     rows.extend((has_engine || !updates.problems.is_empty()).then_some(updates));
     Table::new(rows, &names)
-}
-
-/// Returns the row of a daemon that should run, and does not answer.
-fn silent(promise: Promise, why: &str, command: &str) -> Row {
-    let mut row = Row::new(promise, "unknown");
-    row.problem(why, command);
-    row
 }
 
 fn units(
@@ -161,7 +154,7 @@ fn units(
             states.retain(|name, _| !Path::new(UNITS_DIRECTORY).join(name).exists());
             own_rows::units(&states, now)
         }
-        Err(why) => silent(Promise::Units, why, "systemctl status"),
+        Err(why) => Row::silent(Promise::Units, why, "systemctl status"),
     };
     row.problems.extend(balancer.problems.iter().cloned());
     row
@@ -296,7 +289,7 @@ pub(crate) async fn system(has_engine: bool) -> [Row; 2] {
             add_results(&mut updates, [failure, fallback]);
         }
         Some(Err(why)) => {
-            updates = silent(Promise::Updates, &why, "systemctl status update-engine");
+            updates = Row::silent(Promise::Updates, &why, "systemctl status update-engine");
         }
         None => {}
     }

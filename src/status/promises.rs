@@ -198,6 +198,13 @@ impl Row {
         row
     }
 
+    /// Returns the row of a daemon that should run, and does not answer.
+    pub(crate) fn silent(promise: Promise, why: &str, command: &str) -> Self {
+        let mut row = Self::new(promise, "unknown");
+        row.problem(why, command);
+        row
+    }
+
     /// Adds evidence from `time`. The caller has made sure that this is recent enough.
     pub(crate) fn confirm(&mut self, time: Timestamp) {
         self.seen_at = Some(self.seen_at.map_or(time, |known| known.min(time)));
@@ -212,9 +219,7 @@ impl Row {
         text: impl Into<String>,
         command: impl Into<String>,
     ) -> &mut Problem {
-        let place = self.problems.len();
-        self.problems.push(Problem::new(text, command));
-        &mut self.problems[place]
+        self.problems.push_mut(Problem::new(text, command))
     }
 
     /// Adds a part to the summary.

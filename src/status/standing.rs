@@ -21,9 +21,8 @@ pub(crate) const STORE_COMMAND: &str = "etcdctl cluster-health";
 
 /// Returns the row of a store whose members are not known.
 pub(crate) fn out_of_reach(why: &str) -> Row {
-    let mut row = Row::new(Promise::Store, "unknown");
-    row.problem(why, if tells_of_no_access(why) { "corebox context list" } else { STORE_COMMAND });
-    row
+    let command = if tells_of_no_access(why) { "corebox context list" } else { STORE_COMMAND };
+    Row::silent(Promise::Store, why, command)
 }
 
 /// Returns the row with the results of the members' checks. The caller knows their time.

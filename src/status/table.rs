@@ -98,11 +98,6 @@ impl Table {
         }
         lines
     }
-
-    #[cfg(test)]
-    pub(crate) fn row(&self, promise: Promise) -> Option<&Row> {
-        self.rows.iter().find(|row| row.promise == promise)
-    }
 }
 
 #[cfg(test)]

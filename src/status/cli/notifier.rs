@@ -4,13 +4,12 @@ use std::sync::Arc;
 
 use clap::Command;
 
+use crate::machine;
 use crate::notifier::Notifier;
 use base::cli::{daemon, environment};
 use base::exit::Exit;
 use base::host::{Host as _, Linux};
-use base::http::client::HttpClient;
 use base::http::proxy::Proxies;
-use base::net::TokioNet;
 use cluster::webhook;
 use update::cli::locksmith::ClusterAccess;
 
@@ -36,9 +35,7 @@ pub(super) fn run() -> Result<Exit, String> {
             .unwrap_or_else(|| "the cluster".to_owned()),
         access: Arc::new(ClusterAccess::of_this_machine()?),
         // The next call is a minute away, and a server may have closed the connection by then.
-        http: HttpClient::new(Arc::new(TokioNet::default()))
-            .with_proxies(Proxies::of_process())
-            .with_idle_max(0),
+        http: machine::http().with_proxies(Proxies::of_process()).with_idle_max(0),
         webhook: webhook?,
         heartbeat: heartbeat?,
         file: STATE_FILE.into(),
