@@ -203,12 +203,7 @@ fn machines(
     }
     let cluster = &findings.cluster;
     let registered = cluster.machines().values().map(|it| present(it, cluster.vitals(&it.id)));
-    // One whose fate is not recorded yet is certainly not present.
-    let absent = names.absent.iter().cloned().map(|fact| match fact.attendance {
-        Attendance::Present => MachineFact { attendance: Attendance::Lost, ..fact },
-        Attendance::Left | Attendance::Lost => fact,
-    });
-    let mut machines: Vec<_> = registered.chain(absent.map(Machine::from)).collect();
+    let mut machines: Vec<_> = registered.chain(names.absent.iter().map(absent)).collect();
     let urls: Vec<Url> = members.iter().filter_map(|member| member.url.parse().ok()).collect();
     for machine in &mut machines {
         names.of(&machine.id).clone_into(&mut machine.name);
@@ -226,24 +221,25 @@ fn machines(
 }
 
 fn present(object: &MachineObject, vitals: Option<&Vitals>) -> Machine {
-    let Vitals { hostname, os_version, .. } = vitals.cloned().unwrap_or_default();
-    let (id, address) = (object.id.clone(), object.public_ip.clone());
     Machine {
+        id: object.id.clone(),
+        address: object.public_ip.clone(),
+        attendance: Attendance::Present,
+        os_version: vitals.map_or_default(|vitals| vitals.os_version.clone()),
         is_drained: object.is_drained(),
         usage: vitals.map(|vitals| vitals.usage),
         daemons: vitals.into_iter().flat_map(Vitals::known_daemons).collect(),
         conditions: object.conditions.clone(),
         metadata: object.metadata.clone(),
-        ..MachineFact { id, hostname, address, os_version, ..MachineFact::default() }.into()
+        ..Machine::default()
     }
 }
 
-impl From<MachineFact> for Machine {
-    fn from(fact: MachineFact) -> Self {
-        let name = fact.name().to_owned();
-        let MachineFact { id, address, os_version, attendance, .. } = fact;
-        Self { id, name, address, attendance, os_version, ..Self::default() }
-    }
+fn absent(fact: &MachineFact) -> Machine {
+    let MachineFact { id, address, os_version, attendance, .. } = fact.clone();
+    // One whose fate is not recorded yet is certainly not present.
+    let attendance = if attendance == Attendance::Present { Attendance::Lost } else { attendance };
+    Machine { id, address, attendance, os_version, ..Machine::default() }
 }
 
 impl Machine {
