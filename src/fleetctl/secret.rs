@@ -166,6 +166,7 @@ pub(crate) async fn run(
     if settings.driver == Driver::Api {
         return Err(SecretError::NoStore);
     }
+
     let (http, _) = connect::route(&settings, net, tasks, output).await?;
     let vault = connect::vault(&settings, &http);
     let fleet = connect::client(settings, http, tasks);

@@ -285,6 +285,7 @@ impl Session {
         } else {
             self.print_records(format, &catalog.points);
         }
+
         self.warn_of_backups(stack, &catalog).await
     }
 
