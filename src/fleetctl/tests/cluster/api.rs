@@ -4,9 +4,7 @@ use super::*;
 
 #[tokio::test(start_paused = true)]
 async fn put_returns_the_documented_status() {
-    let cluster = Cluster::new();
-    let nodes = nodes(&cluster, 1).await;
-    let node = &nodes[0];
+    let (_cluster, node) = cluster_of_one().await;
     let text = Some("[Service]\nExecStart=/a\n");
     let never = Some("[X-Fleet]\nMachineID=1\nGlobal=true\n");
     for (name, text, desired, status) in [
@@ -50,8 +48,7 @@ async fn put_returns_the_documented_status() {
 
 #[tokio::test(start_paused = true)]
 async fn paths_and_methods_have_the_documented_status() {
-    let cluster = Cluster::new();
-    let nodes = nodes(&cluster, 1).await;
+    let (_cluster, nodes) = cluster_of(1).await;
     for (method, path, status) in [
         ("GET", "/", 405),
         ("GET", "/fleet/v1", 405),
@@ -126,8 +123,7 @@ async fn page_follows_the_last_item_of_a_changed_list() {
 
 #[tokio::test(start_paused = true)]
 async fn registry_has_the_format_of_fleet() {
-    let cluster = Cluster::new();
-    let nodes = nodes(&cluster, 1).await;
+    let (cluster, nodes) = cluster_of(1).await;
     let text = "[Service]\nExecStart=/bin/sleep 100\n";
     nodes[0].start("web.service", text).await;
     cluster.wait("web", || nodes[0].running() == ["web.service"]).await;

@@ -48,8 +48,7 @@ impl Systemd for Busy {
 
 #[tokio::test(start_paused = true)]
 async fn instances_stay_listed_while_systemd_is_busy() {
-    let cluster = Cluster::new();
-    let mut node = nodes(&cluster, 1).await.remove(0);
+    let (_cluster, mut node) = cluster_of_one().await;
     succeeds(&node, &format!("deploy {}", shop(&node, "one", "Container=shop-%i"))).await;
     let during = Instant::now() + TTL * 5..Instant::now() + TTL * 15;
     node.context.systemd = Arc::new(Busy { inner: node.systemd.clone(), during: during.clone() });

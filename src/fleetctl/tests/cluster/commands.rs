@@ -177,8 +177,7 @@ impl World {
 #[tokio::test(start_paused = true)]
 async fn any_sequence_of_commands_keeps_the_promises() {
     for seed in 0..SEEDS {
-        let cluster = Cluster::new();
-        let nodes = nodes(&cluster, usize::try_from(MACHINES).unwrap()).await;
+        let (cluster, nodes) = cluster_of(usize::try_from(MACHINES).unwrap()).await;
         for number in 0..3 {
             nodes[0]
                 .start(&format!("busy{number}.service"), &format!("{PLAIN}[X-Fleet]\nMachineID=m1"))

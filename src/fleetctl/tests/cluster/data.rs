@@ -17,8 +17,7 @@ fn home(nodes: &[Node], unit: &str) -> Option<usize> {
 
 #[tokio::test(start_paused = true)]
 async fn instance_stays_with_its_data_until_that_is_forgotten() {
-    let cluster = Cluster::new();
-    let mut nodes = nodes(&cluster, 3).await;
+    let (cluster, mut nodes) = cluster_of(3).await;
     let [first, other, _] = &nodes[..] else { unreachable!() };
     succeeds(other, &format!("deploy {}", db(other, "one", "Data=/srv/db"))).await;
     first.start("busy.service", &format!("{PLAIN}[X-Fleet]\nMachineID=m1")).await;
@@ -72,8 +71,7 @@ async fn instance_stays_with_its_data_until_that_is_forgotten() {
 
 #[tokio::test(start_paused = true)]
 async fn peers_are_listed_early_and_stop_one_at_a_time() {
-    let cluster = Cluster::new();
-    let nodes = nodes(&cluster, 3).await;
+    let (cluster, nodes) = cluster_of(3).await;
     let [first, second, third] = &nodes[..] else { unreachable!() };
     let deploy =
         |check| format!("deploy {}", db(first, check, "Instances=3\nPeers=true\nData=/srv/db%i"));
@@ -102,8 +100,7 @@ async fn peers_are_listed_early_and_stop_one_at_a_time() {
 
 #[tokio::test(start_paused = true)]
 async fn state_directory_is_left_only_with_its_machine() {
-    let cluster = Cluster::new();
-    let mut nodes = nodes(&cluster, 2).await;
+    let (cluster, mut nodes) = cluster_of(2).await;
     let state = "Port=5432\n[Service]\nStateDirectory=db\nHealthCheck=x";
     for check in ["one", "two"] {
         let said = succeeds(&nodes[1], &format!("deploy {}", db(&nodes[1], check, state))).await;
@@ -120,8 +117,7 @@ async fn state_directory_is_left_only_with_its_machine() {
 
 #[tokio::test(start_paused = true)]
 async fn instance_in_place_serves_as_soon_as_it_passes() {
-    let cluster = Cluster::new();
-    let nodes = nodes(&cluster, 1).await;
+    let (cluster, nodes) = cluster_of(1).await;
     let node = &nodes[0];
     succeeds(node, &format!("deploy {}", db(node, "one", "Data=db\nStopAfter=0"))).await;
     succeeds(node, &format!("deploy --no-block {}", db(node, "two", "Data=db\nStopAfter=0"))).await;
@@ -161,8 +157,7 @@ async fn with_jobs(nodes: &[Node], typed: &str) -> (u8, String) {
 
 #[tokio::test(start_paused = true)]
 async fn stack_migrates_once_for_each_version_and_stops_at_a_failure() {
-    let cluster = Cluster::new();
-    let nodes = nodes(&cluster, 2).await;
+    let (cluster, nodes) = cluster_of(2).await;
     let starts = |name: &str| {
         let all = nodes.iter().flat_map(|node| node.calls("start"));
         all.filter(|call| call.starts_with(&format!("start {name}.shop@"))).count()
@@ -240,8 +235,7 @@ async fn stack_migrates_once_for_each_version_and_stops_at_a_failure() {
 
 #[tokio::test(start_paused = true)]
 async fn taken_port_is_refused_before_anything_stops() {
-    let cluster = Cluster::new();
-    let nodes = nodes(&cluster, 1).await;
+    let (_cluster, nodes) = cluster_of(1).await;
     let deploy = async |name: &str, ports: &str| {
         let text = format!("name: {name}\nservices: {{web: {{image: app, ports: [{ports}]}}}}");
         with_jobs(&nodes, &format!("deploy {}", nodes[0].file("c.yaml", &text))).await
@@ -258,8 +252,7 @@ async fn taken_port_is_refused_before_anything_stops() {
 #[tokio::test(start_paused = true)]
 async fn deploy_of_a_stack_outlasts_the_store_at_any_step() {
     for start_ms in (50..1500).step_by(240) {
-        let cluster = Cluster::new();
-        let nodes = nodes(&cluster, 1).await;
+        let (cluster, nodes) = cluster_of(1).await;
         let file =
             nodes[0].file("c.yaml", "name: shop\nservices: {web: {image: app, ports: [80:80]}}");
         let outage = async {
@@ -280,8 +273,7 @@ async fn deploy_of_a_stack_outlasts_the_store_at_any_step() {
 
 #[tokio::test(start_paused = true)]
 async fn deploy_of_a_stack_warns_once() {
-    let cluster = Cluster::new();
-    let nodes = nodes(&cluster, 1).await;
+    let (_cluster, nodes) = cluster_of(1).await;
     let file =
         nodes[0].file("c.yaml", "name: shop\nservices: {web: {image: app, volumes: [/cache]}}");
     let (exit, said) = with_jobs(&nodes, &format!("deploy {file}")).await;
@@ -290,8 +282,7 @@ async fn deploy_of_a_stack_warns_once() {
 
 #[tokio::test(start_paused = true)]
 async fn oneshot_counts_as_done_on_a_machine_of_fleet_1() {
-    let cluster = Cluster::new();
-    let nodes = nodes(&cluster, 1).await;
+    let (cluster, nodes) = cluster_of(1).await;
     cluster.set("machines/m0/object", Write::set(r#"{"ID":"m0"}"#)).await;
     let state = r#"{"loadState":"loaded","activeState":"inactive","subState":"dead","machineState":{"ID":"m0"}}"#;
     cluster.set("states/a.service/m0", Write::set(state)).await;

@@ -28,8 +28,7 @@ const FAILURE: [(&str, &str); 2] = [("deactivating", "stop-post"), ("failed", "f
 
 #[tokio::test(start_paused = true)]
 async fn service_of_a_stack_is_done_after_an_exit_with_0() {
-    let cluster = Cluster::new();
-    let node = nodes(&cluster, 1).await.remove(0);
+    let (cluster, node) = cluster_of_one().await;
     let web = node.file("web@.service", "[X-Service]\nNeeds=seed");
     succeeds(&node, &format!("{} --no-block", seed(&node, OF_STACK))).await;
     let typed = format!("deploy {web}");
@@ -46,8 +45,7 @@ async fn service_of_a_stack_is_done_after_an_exit_with_0() {
 
 #[tokio::test(start_paused = true)]
 async fn service_that_may_end_still_fails_by_another_status() {
-    let cluster = Cluster::new();
-    let node = nodes(&cluster, 1).await.remove(0);
+    let (cluster, node) = cluster_of_one().await;
     let typed = seed(&node, OF_STACK);
     let end = ends(&cluster, &node, "seed@1.service", &FAILURE);
     tokio::join!(biased; refuses(&node, &typed, "seed@1.service has failed"), end);
@@ -57,8 +55,7 @@ async fn service_that_may_end_still_fails_by_another_status() {
 async fn unit_is_restarted_unless_it_may_end_and_has_succeeded() {
     let prevented = [("activating", "auto-restart"), ("inactive", "dead")];
     for (head, states) in [("", SUCCESS), (OF_STACK, FAILURE), (OF_STACK, prevented)] {
-        let cluster = Cluster::new();
-        let node = nodes(&cluster, 1).await.remove(0);
+        let (cluster, node) = cluster_of_one().await;
         succeeds(&node, &seed(&node, head)).await;
 
         ends(&cluster, &node, "seed@1.service", &states).await;
@@ -69,8 +66,7 @@ async fn unit_is_restarted_unless_it_may_end_and_has_succeeded() {
 #[tokio::test(start_paused = true)]
 async fn service_that_stops_with_docker_is_not_done() {
     for (stops_first, restarts) in [(true, 1), (false, 0)] {
-        let cluster = Cluster::new();
-        let node = nodes(&cluster, 1).await.remove(0);
+        let (_cluster, node) = cluster_of_one().await;
         succeeds(&node, &format!("start {}", node.file("docker.service", PLAIN))).await;
         succeeds(&node, &seed(&node, &format!("{OF_STACK}Requires=docker.service\n"))).await;
 
@@ -86,8 +82,7 @@ async fn service_that_stops_with_docker_is_not_done() {
 
 #[tokio::test(start_paused = true)]
 async fn restart_runs_a_job_again_and_has_its_result() {
-    let cluster = Cluster::new();
-    let node = nodes(&cluster, 1).await.remove(0);
+    let (cluster, node) = cluster_of_one().await;
     let deploy = format!("deploy {}", node.file("job@.service", "[X-Service]\nJob=true"));
     let (done, failed) =
         ("has done the work of version", "has not done the work of version 1 again");
@@ -115,8 +110,7 @@ async fn restart_runs_a_job_again_and_has_its_result() {
 
 #[tokio::test(start_paused = true)]
 async fn deploy_fails_with_the_repeated_job_that_it_needs() {
-    let cluster = Cluster::new();
-    let node = nodes(&cluster, 1).await.remove(0);
+    let (cluster, node) = cluster_of_one().await;
     let job = format!("deploy {}", node.file("job@.service", "[X-Service]\nJob=true"));
     tokio::join!(biased; succeeds(&node, &job), ends(&cluster, &node, "job@1.service", &SUCCESS));
 

@@ -19,8 +19,7 @@ pub(super) async fn told(cluster: &Cluster, part: &str) -> Vec<String> {
 
 #[tokio::test(start_paused = true)]
 async fn loss_of_the_leader_is_told_once_by_the_next_one() {
-    let cluster = Cluster::new();
-    let first = nodes(&cluster, 1).await.remove(0);
+    let (cluster, first) = cluster_of_one().await;
     first.start("web.service", PLAIN).await;
     cluster.wait("the unit", || !first.running().is_empty()).await;
     let [second, third] = ["m2", "m3"].map(|id| cluster.node(id));
@@ -58,8 +57,7 @@ async fn reinstalled_machine_is_told_from_the_one_before_it() {
 
 #[tokio::test(start_paused = true)]
 async fn deploy_is_told_with_its_author() {
-    let cluster = Cluster::new();
-    let node = nodes(&cluster, 1).await.remove(0);
+    let (cluster, node) = cluster_of_one().await;
     let file = UnitFile::parse(&format!("{PLAIN}[X-Service]\nHealthyAfter=1s\n")).unwrap();
     let body = serde_json::json!(fleet_api::wire::service_api::Deploy::of(&file)).to_string();
     // The first one is a step of a deploy, and no event of its own.
@@ -74,8 +72,7 @@ async fn deploy_is_told_with_its_author() {
 
 #[tokio::test(start_paused = true)]
 async fn error_at_a_planned_stop_is_no_failure() {
-    let cluster = Cluster::new();
-    let node = nodes(&cluster, 1).await.remove(0);
+    let (cluster, node) = cluster_of_one().await;
     let units = ["stopped.service", "wanted.service"];
     for unit in units {
         node.start(unit, PLAIN).await;

@@ -9,20 +9,20 @@ fn is_whole(node: &Node) -> bool {
     node.daemon.api().view().health().borrow().is_whole
 }
 
-async fn large(cluster: &Cluster) -> Vec<Node> {
+async fn large() -> (Cluster, Vec<Node>) {
+    let cluster = Cluster::new();
     let nodes: Vec<_> = (1..=7).map(|at| cluster.node_with(&format!("m{at}"), &FEEDS)).collect();
     cluster
         .wait_within(SOON * 2, "feeds", || {
             nodes.iter().all(Node::live) && nodes.iter().filter(|node| is_whole(node)).count() == 3
         })
         .await;
-    nodes
+    (cluster, nodes)
 }
 
 #[tokio::test(start_paused = true)]
 async fn fed_machines_run_units_and_services_and_answer_clients() {
-    let cluster = Cluster::new();
-    let mut nodes = large(&cluster).await;
+    let (cluster, mut nodes) = large().await;
     nodes.push(cluster.node_with("m8", &FEEDS));
     nodes[0].start("all.service", "[X-Fleet]\nGlobal=true\n").await;
     for number in 1..=8 {
@@ -46,8 +46,7 @@ async fn fed_machines_run_units_and_services_and_answer_clients() {
 
 #[tokio::test(start_paused = true)]
 async fn fed_machines_outlive_the_store_and_all_engines() {
-    let cluster = Cluster::new();
-    let mut nodes = large(&cluster).await;
+    let (cluster, mut nodes) = large().await;
     for number in 1..=7 {
         nodes[0].start(&format!("web@{number}.service"), PLAIN).await;
     }

@@ -12,17 +12,16 @@ fn runs(node: &Node) -> bool {
 }
 
 /// Returns two machines. The first one runs the unit.
-async fn started(cluster: &Cluster) -> Vec<Node> {
-    let nodes = nodes(cluster, 2).await;
+async fn started() -> (Cluster, Vec<Node>) {
+    let (cluster, nodes) = cluster_of(2).await;
     nodes[0].start(UNIT, FENCED).await;
     cluster.wait("the unit", || runs(&nodes[0])).await;
-    nodes
+    (cluster, nodes)
 }
 
 #[tokio::test(start_paused = true)]
 async fn unit_of_a_silent_machine_starts_elsewhere_only_after_its_deadline() {
-    let cluster = Cluster::new();
-    let mut nodes = started(&cluster).await;
+    let (cluster, mut nodes) = started().await;
     tokio::time::sleep(Duration::from_mins(1)).await;
     let Node { daemon, context, folder: _folder, .. } = nodes.remove(0);
     daemon.halt().await;
@@ -34,8 +33,7 @@ async fn unit_of_a_silent_machine_starts_elsewhere_only_after_its_deadline() {
 
 #[tokio::test(start_paused = true)]
 async fn planned_move_hands_over_the_lease_and_leaves_no_files() {
-    let cluster = Cluster::new();
-    let nodes = started(&cluster).await;
+    let (cluster, nodes) = started().await;
     let units = nodes[0].context.run_folder.join("systemd/system");
     let drop_in = std::fs::read_to_string(units.join("one.service.d/10-fleet-fence.conf")).unwrap();
     assert!(drop_in.contains(&format!("BindsTo={}\n", fence::name(UNIT).unwrap())), "{drop_in}");
@@ -46,8 +44,9 @@ async fn planned_move_hands_over_the_lease_and_leaves_no_files() {
 
 #[tokio::test(start_paused = true)]
 async fn fenced_unit_returns_also_after_a_restart_of_the_daemon() {
-    let cluster = Cluster::new();
-    let node = started(&cluster).await.remove(0).restart().await;
+    let (cluster, mut nodes) = started().await;
+    let node = nodes.remove(0).restart().await;
+    drop(nodes);
     cluster.wait("the daemon", || node.live()).await;
     tokio::time::sleep(Duration::from_mins(1)).await;
     node.systemd.set_state(&fence::name(UNIT).unwrap(), "failed", "failed");
@@ -57,8 +56,7 @@ async fn fenced_unit_returns_also_after_a_restart_of_the_daemon() {
 
 #[tokio::test(start_paused = true)]
 async fn fenced_service_never_has_a_further_instance() {
-    let cluster = Cluster::new();
-    let nodes = deployed(&cluster, 4).await;
+    let (cluster, nodes) = deployed(4).await;
     let count = || all_running(&nodes).iter().filter(|unit| unit.starts_with("shop@")).count();
     let work = async {
         succeeds(&nodes[0], &format!("deploy {}", shop(&nodes[0], "two", "[X-Fleet]\nFence=true")))
@@ -75,8 +73,7 @@ async fn fenced_service_never_has_a_further_instance() {
 
 #[tokio::test(start_paused = true)]
 async fn fence_is_refused_where_it_would_not_hold() {
-    let cluster = Cluster::new();
-    let nodes = nodes(&cluster, 1).await;
+    let (cluster, nodes) = cluster_of(1).await;
     let submit = |name, more| format!("submit {}", nodes[0].file(name, &format!("{FENCED}{more}")));
     refuses(&nodes[0], &submit("a.timer", ""), "only a service").await;
     refuses(&nodes[0], &submit("a.service", "[X-Service]\nJob=true"), "only a service").await;

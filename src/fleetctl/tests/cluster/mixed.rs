@@ -40,8 +40,7 @@ async fn deleted_keys_are_published_again_at_once() {
 
 #[tokio::test(start_paused = true)]
 async fn invalid_values_disturb_no_unit() {
-    let cluster = Cluster::new();
-    let nodes = nodes(&cluster, 2).await;
+    let (cluster, nodes) = cluster_of(2).await;
     nodes[0].start("a.service", PLAIN).await;
     cluster.wait("a", || nodes[0].running() == ["a.service"]).await;
     let file = format!("unit/{}", UnitFile::parse(PLAIN).unwrap().hash());
@@ -65,8 +64,7 @@ async fn invalid_values_disturb_no_unit() {
 
 #[tokio::test(start_paused = true)]
 async fn unused_files_are_removed_and_return_if_needed() {
-    let cluster = Cluster::new();
-    let node = nodes(&cluster, 1).await.remove(0);
+    let (cluster, node) = cluster_of_one().await;
     let files =
         async || cluster.registry().await.keys().filter(|key| key.starts_with("unit/")).count();
     node.put("a.service", Some(PLAIN), None).await;

@@ -275,6 +275,18 @@ async fn nodes(cluster: &Cluster, count: usize) -> Vec<Node> {
     nodes
 }
 
+/// Returns a new cluster with its [`nodes`].
+async fn cluster_of(count: usize) -> (Cluster, Vec<Node>) {
+    let cluster = Cluster::new();
+    let nodes = nodes(&cluster, count).await;
+    (cluster, nodes)
+}
+
+async fn cluster_of_one() -> (Cluster, Node) {
+    let (cluster, mut nodes) = cluster_of(1).await;
+    (cluster, nodes.remove(0))
+}
+
 fn all_running(nodes: &[Node]) -> Vec<String> {
     let mut all: Vec<String> = nodes.iter().flat_map(Node::running).collect();
     all.sort();
@@ -283,8 +295,7 @@ fn all_running(nodes: &[Node]) -> Vec<String> {
 
 #[tokio::test(start_paused = true)]
 async fn unit_of_a_dead_machine_moves_after_its_ttl() {
-    let cluster = Cluster::new();
-    let mut nodes = nodes(&cluster, 4).await;
+    let (cluster, mut nodes) = cluster_of(4).await;
     let units = ["example@1.service", "example@2.service", "example@3.service"];
     for unit in units {
         nodes[0].start(unit, EXAMPLE).await;
@@ -305,8 +316,7 @@ async fn unit_of_a_dead_machine_moves_after_its_ttl() {
 
 #[tokio::test(start_paused = true)]
 async fn leaving_machine_keeps_a_slow_unit_until_it_stops() {
-    let cluster = Cluster::new();
-    let mut nodes = nodes(&cluster, 2).await;
+    let (cluster, mut nodes) = cluster_of(2).await;
     nodes[0].start("web.service", PLAIN).await;
     cluster.wait("web", || nodes[0].running() == ["web.service"]).await;
     let leaving = nodes.remove(0);
@@ -318,8 +328,7 @@ async fn leaving_machine_keeps_a_slow_unit_until_it_stops() {
 
 #[tokio::test(start_paused = true)]
 async fn moving_unit_is_never_on_two_machines() {
-    let cluster = Cluster::new();
-    let mut nodes = nodes(&cluster, 2).await;
+    let (cluster, mut nodes) = cluster_of(2).await;
     for node in &nodes {
         node.systemd.set_job_time(Duration::from_secs(2));
     }
@@ -346,8 +355,7 @@ async fn moving_unit_is_never_on_two_machines() {
 
 #[tokio::test(start_paused = true)]
 async fn outage_of_the_store_stops_and_moves_no_unit() {
-    let cluster = Cluster::new();
-    let nodes = nodes(&cluster, 3).await;
+    let (cluster, nodes) = cluster_of(3).await;
     nodes[0].start("example@1.service", EXAMPLE).await;
     nodes[0].start("example@2.service", EXAMPLE).await;
     nodes[0].start("example-global.service", GLOBAL).await;
@@ -369,9 +377,7 @@ async fn outage_of_the_store_stops_and_moves_no_unit() {
 
 #[tokio::test(start_paused = true)]
 async fn restarted_daemon_adopts_running_units() {
-    let cluster = Cluster::new();
-    let mut nodes = nodes(&cluster, 1).await;
-    let node = nodes.remove(0);
+    let (cluster, node) = cluster_of_one().await;
     node.start("web.service", "[Service]\nExecStart=/web\n").await;
     cluster.wait("web", || node.running() == ["web.service"]).await;
     let starts = node.calls("start").len();
@@ -388,9 +394,7 @@ async fn restarted_daemon_adopts_running_units() {
 
 #[tokio::test(start_paused = true)]
 async fn unit_follows_its_desired_state() {
-    let cluster = Cluster::new();
-    let nodes = nodes(&cluster, 1).await;
-    let node = &nodes[0];
+    let (cluster, node) = cluster_of_one().await;
     let state = || async {
         let unit: Unit = node.get("/fleet/v1/units/web.service").await;
         unit.current_state.unwrap()
@@ -429,9 +433,7 @@ async fn unit_follows_its_desired_state() {
 
 #[tokio::test(start_paused = true)]
 async fn reload_without_effect_is_skipped() {
-    let cluster = Cluster::new();
-    let nodes = nodes(&cluster, 1).await;
-    let node = &nodes[0];
+    let (cluster, node) = cluster_of_one().await;
     node.start("plain.service", "[Service]\nExecStart=/plain\n").await;
     cluster.wait("it runs", || node.running().len() == 1).await;
     assert_eq!(node.calls("daemon-reload"), [""; 0]);
@@ -443,9 +445,7 @@ async fn reload_without_effect_is_skipped() {
 
 #[tokio::test(start_paused = true)]
 async fn failed_or_slow_start_blocks_no_other_unit() {
-    let cluster = Cluster::new();
-    let nodes = nodes(&cluster, 1).await;
-    let node = &nodes[0];
+    let (cluster, node) = cluster_of_one().await;
     let bad = UnitName::parse("web-bad.service").unwrap();
     node.systemd.fail_on_start(&bad, true);
     node.start("web-bad.service", "[Service]\nExecStart=/bad\n").await;
@@ -485,9 +485,7 @@ async fn unit_that_systemd_refuses_to_start_stays_listed() {
 /// Imitates `fleetctl restart` of CoreOS's fleet: sets `loaded` and waits for `launched`.
 #[tokio::test(start_paused = true)]
 async fn restart_by_the_old_fleetctl_succeeds() {
-    let cluster = Cluster::new();
-    let nodes = nodes(&cluster, 1).await;
-    let node = &nodes[0];
+    let (cluster, node) = cluster_of_one().await;
     node.start("web.service", "[Service]\nExecStart=/web\n").await;
     let state = async || {
         let unit: Unit = node.get("/fleet/v1/units/web.service").await;
@@ -508,8 +506,7 @@ async fn restart_by_the_old_fleetctl_succeeds() {
 
 #[tokio::test(start_paused = true)]
 async fn second_machine_with_the_same_id_must_wait() {
-    let cluster = Cluster::new();
-    let nodes = nodes(&cluster, 1).await;
+    let (cluster, nodes) = cluster_of(1).await;
     let twin = cluster.node_with("m1", &[("FLEET_PUBLIC_IP", "10.0.0.99")]);
     tokio::time::sleep(TTL * 3).await;
     assert!(!twin.live(), "two machines of one id");
@@ -520,8 +517,7 @@ async fn second_machine_with_the_same_id_must_wait() {
 
 #[tokio::test(start_paused = true)]
 async fn units_follow_changed_metadata() {
-    let cluster = Cluster::new();
-    let nodes = nodes(&cluster, 2).await;
+    let (cluster, nodes) = cluster_of(2).await;
     let text = "[Service]\nExecStart=/web\n[X-Fleet]\nMachineMetadata=disk=ssd\n";
     nodes[0].start("web.service", text).await;
     let placement: Placement = nodes[0].get("/fleet/v1/placement/web.service").await;

@@ -10,8 +10,7 @@ fn unit(name: &str) -> UnitName {
 #[tokio::test(start_paused = true)]
 async fn move_stops_at_the_first_failure_and_the_unit_returns() {
     for typed in ["drain m1", "rebalance"] {
-        let cluster = Cluster::new();
-        let mut nodes = nodes(&cluster, 1).await;
+        let (cluster, mut nodes) = cluster_of(1).await;
         let names = [1, 2, 3, 4].map(|number| format!("web@{number}.service"));
         for name in &names {
             nodes[0].start(name, PLAIN).await;
@@ -35,8 +34,7 @@ async fn move_stops_at_the_first_failure_and_the_unit_returns() {
 
 #[tokio::test(start_paused = true)]
 async fn drain_replaces_an_instance_before_it_stops_it() {
-    let cluster = Cluster::new();
-    let nodes = deployed(&cluster, 4).await;
+    let (cluster, nodes) = deployed(4).await;
     cluster.checks.set_broken(&["shop@4.service"]);
     let (exit, said, fewest) = watched(&nodes, "drain m2").await;
     assert!((exit, fewest) == (1, 3) && said.contains("shop@4.service has failed"), "{said}");
@@ -49,8 +47,7 @@ async fn drain_replaces_an_instance_before_it_stops_it() {
 
 #[tokio::test(start_paused = true)]
 async fn restart_waits_for_each_instance() {
-    let cluster = Cluster::new();
-    let nodes = deployed(&cluster, 3).await;
+    let (cluster, nodes) = deployed(3).await;
     let (exit, said, fewest) = watched(&nodes, "restart shop").await;
     assert_eq!((exit, fewest, serving(&nodes).len()), (0, 2, 3), "{said}");
     cluster.checks.set_broken(&["shop@1.service"]);
@@ -63,8 +60,7 @@ async fn restart_waits_for_each_instance() {
 
 #[tokio::test(start_paused = true)]
 async fn unit_that_has_done_its_work_is_started_and_does_not_move() {
-    let cluster = Cluster::new();
-    let nodes = nodes(&cluster, 2).await;
+    let (cluster, nodes) = cluster_of(2).await;
     nodes[0].start("once.service", PLAIN).await;
     cluster.wait("it runs", || nodes[0].running().len() == 1).await;
     nodes[0].systemd.set_state(&unit("once.service"), "inactive", "dead");
@@ -80,8 +76,7 @@ async fn unit_that_has_done_its_work_is_started_and_does_not_move() {
 
 #[tokio::test(start_paused = true)]
 async fn global_unit_yields_to_a_unit_that_it_conflicts_with() {
-    let cluster = Cluster::new();
-    let nodes = nodes(&cluster, 2).await;
+    let (cluster, nodes) = cluster_of(2).await;
     nodes[0].start("db.service", PLAIN).await;
     cluster.wait("db", || nodes[0].running() == ["db.service"]).await;
     nodes[0].start("a.service", "[X-Fleet]\nGlobal=true\nConflicts=db.service\n").await;
@@ -94,8 +89,7 @@ async fn global_unit_yields_to_a_unit_that_it_conflicts_with() {
 
 #[tokio::test(start_paused = true)]
 async fn edited_template_replaces_an_instance_and_an_invalid_job_can_be_destroyed() {
-    let cluster = Cluster::new();
-    let node = nodes(&cluster, 1).await.remove(0);
+    let (cluster, node) = cluster_of_one().await;
     let template = node.file("web@.service", PLAIN);
     succeeds(&node, &format!("submit {template}")).await;
     succeeds(&node, "start web@1").await;
@@ -111,8 +105,7 @@ async fn edited_template_replaces_an_instance_and_an_invalid_job_can_be_destroye
 
 #[tokio::test(start_paused = true)]
 async fn rebalance_and_deploy_keep_instances_apart() {
-    let cluster = Cluster::new();
-    let mut nodes = nodes(&cluster, 2).await;
+    let (cluster, mut nodes) = cluster_of(2).await;
     let deploy = async |node: &Node, name: &str, lines: &str| {
         let file = node.file(&format!("{name}@.service"), &format!("[X-Service]\n{lines}"));
         succeeds(node, &format!("deploy {file}")).await;

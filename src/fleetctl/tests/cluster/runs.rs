@@ -38,8 +38,7 @@ async fn end_run(cluster: &Cluster, nodes: &[Node], active: &str) -> String {
 
 #[tokio::test(start_paused = true)]
 async fn job_runs_once_at_each_time_and_never_beside_itself() {
-    let cluster = Cluster::new();
-    let nodes = nodes(&cluster, 3).await;
+    let (cluster, nodes) = cluster_of(3).await;
     let deploy = |more: &str| {
         let text = format!("[X-Service]\nJob=true\nHealthyWithin=2h\nSchedule=* * * * *{more}");
         format!("deploy {}", nodes[0].file("report@.service", &text))
@@ -80,8 +79,7 @@ async fn job_runs_once_at_each_time_and_never_beside_itself() {
 
 #[tokio::test(start_paused = true)]
 async fn version_fails_if_only_its_client_knows_the_time_zone() {
-    let cluster = Cluster::new();
-    let nodes = nodes(&cluster, 1).await;
+    let (cluster, nodes) = cluster_of(1).await;
     let (name, text) = ("report@.service", "[X-Service]\nJob=true\nSchedule=* * * * *");
     succeeds(&nodes[0], &format!("deploy {}", nodes[0].file(name, text))).await;
 
@@ -107,8 +105,7 @@ async fn version_fails_if_only_its_client_knows_the_time_zone() {
 
 #[tokio::test(start_paused = true)]
 async fn one_off_command_keeps_transfers_away_until_it_has_ended() {
-    let cluster = Cluster::new();
-    let node = nodes(&cluster, 1).await.remove(0);
+    let (cluster, node) = cluster_of_one().await;
     let name = format!("run.db.app@x{}-1.service", cluster.clock.now().as_secs());
     node.start(&name, "[X-Service]\nJob=true\nHealthyWithin=24h\nData=app_db").await;
     let path = format!("/fleet/v1/locks/{}", wire::lock::of_data("app_db"));
@@ -138,8 +135,7 @@ async fn deploy(node: &Node, time: u32, versions: &[(&str, &str)]) {
 
 #[tokio::test(start_paused = true)]
 async fn rollback_of_a_stack_undoes_only_its_last_deploy() {
-    let cluster = Cluster::new();
-    let node = nodes(&cluster, 1).await.remove(0);
+    let (_cluster, node) = cluster_of_one().await;
     let versions = async || {
         let all = node.get::<Vec<Service>>("/fleet/v1/services").await;
         all.iter().map(|it| it.stable.unwrap()).collect::<Vec<_>>()
@@ -159,8 +155,7 @@ async fn rollback_of_a_stack_undoes_only_its_last_deploy() {
 
 #[tokio::test(start_paused = true)]
 async fn stopped_stack_returns_with_its_numbers_of_instances() {
-    let cluster = Cluster::new();
-    let node = nodes(&cluster, 1).await.remove(0);
+    let (_cluster, node) = cluster_of_one().await;
     deploy(&node, 1, &[("db", "one"), ("web", "one")]).await;
     succeeds(&node, "corebox scale web.app=3").await;
 

@@ -106,21 +106,20 @@ pub(super) async fn refuses(node: &Node, typed: &str, why: &str) {
     assert!(exit == 1 && said.contains(why), "{typed}: {exit} {said}");
 }
 
-/// Returns machines on which version `one` runs.
-pub(super) async fn deployed(cluster: &Cluster, count: usize) -> Vec<Node> {
-    let nodes = nodes(cluster, count).await;
+/// Returns a cluster on which version `one` runs.
+pub(super) async fn deployed(count: usize) -> (Cluster, Vec<Node>) {
+    let (cluster, nodes) = cluster_of(count).await;
     let said = succeeds(&nodes[0], &format!("deploy {}", shop(&nodes[0], "one", ""))).await;
     assert!(
         said.ends_with("shop@.service runs version 1: 3 of 3 instances are healthy\n"),
         "{said}"
     );
-    nodes
+    (cluster, nodes)
 }
 
 #[tokio::test(start_paused = true)]
 async fn instances_keep_their_clients_while_docker_is_busy() {
-    let cluster = Cluster::new();
-    let nodes = nodes(&cluster, 1).await;
+    let (cluster, nodes) = cluster_of(1).await;
     succeeds(&nodes[0], &format!("deploy {}", shop(&nodes[0], "one", "Container=shop-%i"))).await;
     *cluster.checks.docker_hangs.lock() = true;
     tokio::time::sleep(SOON).await;
@@ -132,8 +131,7 @@ async fn instances_keep_their_clients_while_docker_is_busy() {
 #[tokio::test(start_paused = true)]
 async fn new_version_replaces_the_old_one_and_a_broken_one_does_not() {
     for (machines, promise) in [(4, 3), (3, 2)] {
-        let cluster = Cluster::new();
-        let nodes = deployed(&cluster, machines).await;
+        let (_cluster, nodes) = deployed(machines).await;
         let (exit, said, fewest) =
             watched(&nodes, &format!("deploy {}", shop(&nodes[0], "two", ""))).await;
         assert!(said.contains("-HealthCheck=exec:one\n+HealthCheck=exec:two\n"), "{said}");
@@ -172,8 +170,7 @@ async fn new_version_replaces_the_old_one_and_a_broken_one_does_not() {
 
 #[tokio::test(start_paused = true)]
 async fn canary_and_blue_green_wait_for_their_promotion() {
-    let cluster = Cluster::new();
-    let nodes = deployed(&cluster, 6).await;
+    let (_cluster, nodes) = deployed(6).await;
     for (typed, check, exit, expected) in [
         ("deploy --canary 1", "two", 0, "one one two"),
         ("deploy", "three", 1, "one one two"),
@@ -199,8 +196,7 @@ async fn canary_and_blue_green_wait_for_their_promotion() {
 
 #[tokio::test(start_paused = true)]
 async fn instances_follow_the_number_with_their_companions() {
-    let cluster = Cluster::new();
-    let nodes = deployed(&cluster, 4).await;
+    let (cluster, nodes) = deployed(4).await;
     let node = &nodes[0];
     let side = node.file("side@.service", "[X-Fleet]\nMachineOf=shop@%i.service\n");
     succeeds(node, &format!("submit {side}")).await;
@@ -247,8 +243,7 @@ async fn instances_follow_the_number_with_their_companions() {
 
 #[tokio::test(start_paused = true)]
 async fn fix_is_deployed_while_a_machine_is_down() {
-    let cluster = Cluster::new();
-    let mut nodes = deployed(&cluster, 3).await;
+    let (cluster, mut nodes) = deployed(3).await;
     nodes.remove(2).daemon.halt().await;
     tokio::time::sleep(SOON).await;
     let (exit, said, fewest) =
@@ -260,8 +255,7 @@ async fn fix_is_deployed_while_a_machine_is_down() {
 
 #[tokio::test(start_paused = true)]
 async fn number_changes_without_a_replacement_and_keeps_the_machines() {
-    let cluster = Cluster::new();
-    let mut nodes = nodes(&cluster, 1).await;
+    let (cluster, mut nodes) = cluster_of(1).await;
     let web = |node: &Node, lines: &str| {
         format!("deploy {}", node.file("web@.service", &format!("[X-Service]\n{lines}")))
     };
@@ -278,8 +272,7 @@ async fn number_changes_without_a_replacement_and_keeps_the_machines() {
 
 #[tokio::test(start_paused = true)]
 async fn deploy_outlives_its_client_and_its_leader() {
-    let cluster = Cluster::new();
-    let mut nodes = deployed(&cluster, 5).await;
+    let (cluster, mut nodes) = deployed(5).await;
     succeeds(&nodes[0], &format!("deploy --no-block {}", shop(&nodes[0], "two", ""))).await;
     cluster.wait("a new instance", || serving(&nodes).contains(&"two".to_owned())).await;
     let leader =
@@ -293,8 +286,7 @@ async fn deploy_outlives_its_client_and_its_leader() {
 
 #[tokio::test(start_paused = true)]
 async fn broken_instance_leaves_the_lists_is_restarted_and_moves() {
-    let cluster = Cluster::new();
-    let nodes = deployed(&cluster, 4).await;
+    let (cluster, nodes) = deployed(4).await;
     let home = nodes.iter().find(|node| node.running() == ["shop@1.service"]).unwrap();
     cluster.checks.set_broken(&["shop@1.service"]);
     let took = cluster.wait("two", || nodes.iter().all(|node| listed(node).len() == 2)).await;
@@ -314,8 +306,7 @@ async fn broken_instance_leaves_the_lists_is_restarted_and_moves() {
 
 #[tokio::test(start_paused = true)]
 async fn login_that_is_started_by_hand_needs_https_too() {
-    let cluster = Cluster::new();
-    let nodes = nodes(&cluster, 1).await;
+    let (_cluster, nodes) = cluster_of(1).await;
     let login = "Login=ada:$2y$04$abcdefghijklmnopqrstuvwxyzabcdefghijklmnopqrstuvwxyz0";
     let text = format!("[X-Service]\nPort=80\nRoute=Host(`a`)\n{login}");
     let start = format!("start {}", nodes[0].file("dash.service", &text));
@@ -327,8 +318,7 @@ async fn login_that_is_started_by_hand_needs_https_too() {
 
 #[tokio::test(start_paused = true)]
 async fn route_belongs_to_its_service_until_that_is_destroyed() {
-    let cluster = Cluster::new();
-    let nodes = nodes(&cluster, 3).await;
+    let (cluster, nodes) = cluster_of(3).await;
     let node = &nodes[0];
     succeeds(node, &format!("deploy {}", shop(node, "one", "Route=Host(`a`)\nAllow=10.0.0.1")))
         .await;
@@ -355,8 +345,7 @@ async fn route_belongs_to_its_service_until_that_is_destroyed() {
 
 #[tokio::test(start_paused = true)]
 async fn leaving_instance_runs_while_a_balancer_uses_it() {
-    let cluster = Cluster::new();
-    let nodes = nodes(&cluster, 3).await;
+    let (cluster, nodes) = cluster_of(3).await;
     succeeds(&nodes[0], &format!("deploy {}", shop(&nodes[0], "one", "Route=Host(`%p`)"))).await;
     let entry = |number: u8| {
         let entry = nodes[0].context.directory.get(&("shop".into(), number.to_string())).unwrap();
@@ -383,8 +372,7 @@ async fn leaving_instance_runs_while_a_balancer_uses_it() {
 
 #[tokio::test(start_paused = true)]
 async fn lists_outlive_an_outage_and_a_restart_of_the_daemon() {
-    let cluster = Cluster::new();
-    let mut nodes = deployed(&cluster, 3).await;
+    let (cluster, mut nodes) = deployed(3).await;
     cluster.keys.put("/services/shop/other", Write::set(r#"{"host":"10.0.0.9"}"#)).await.unwrap();
     let restarted = nodes.remove(1).restart().await;
     nodes.push(restarted);
@@ -399,8 +387,7 @@ async fn lists_outlive_an_outage_and_a_restart_of_the_daemon() {
 
 #[tokio::test(start_paused = true)]
 async fn global_unit_rolls_from_machine_to_machine_and_back() {
-    let cluster = Cluster::new();
-    let nodes = nodes(&cluster, 3).await;
+    let (_cluster, nodes) = cluster_of(3).await;
     let file = |check: &str| {
         let options = format!("HealthyAfter=2s\nHealthyWithin=5s\nHealthCheck=exec:{check}");
         nodes[0].file("mon.service", &format!("[X-Fleet]\nGlobal=true\n[X-Service]\n{options}"))
@@ -442,8 +429,7 @@ async fn older_daemon_loses_the_lease_and_gets_no_instance() {
 
 #[tokio::test(start_paused = true)]
 async fn units_that_were_started_by_hand_are_the_first_version() {
-    let cluster = Cluster::new();
-    let nodes = nodes(&cluster, 4).await;
+    let (cluster, nodes) = cluster_of(4).await;
     for number in 1..=3 {
         nodes[0].start(&format!("shop@{number}.service"), PLAIN).await;
     }

@@ -4,17 +4,16 @@ use super::services::{refuses, succeeds};
 use super::*;
 
 /// Returns a machine that runs two instances of `web` in the stack `app`.
-async fn with_stack(cluster: &Cluster) -> Node {
-    let node = nodes(cluster, 1).await.remove(0);
+async fn with_stack() -> (Cluster, Node) {
+    let (cluster, node) = cluster_of_one().await;
     let file = node.file("web.app@.service", "[Unit]\nX-Stack=app\n[X-Service]\nInstances=2");
     succeeds(&node, &format!("deploy {file}")).await;
-    node
+    (cluster, node)
 }
 
 #[tokio::test(start_paused = true)]
 async fn commands_for_units_refuse_a_stack_before_they_act() {
-    let cluster = Cluster::new();
-    let node = with_stack(&cluster).await;
+    let (cluster, node) = with_stack().await;
     node.start("other.service", PLAIN).await;
     cluster.wait("three", || node.running().len() == 3).await;
 
@@ -29,8 +28,7 @@ async fn commands_for_units_refuse_a_stack_before_they_act() {
 
 #[tokio::test(start_paused = true)]
 async fn name_of_a_unit_wins_and_an_unknown_name_is_no_error() {
-    let cluster = Cluster::new();
-    let node = with_stack(&cluster).await;
+    let (_cluster, node) = with_stack().await;
     succeeds(&node, &format!("start {}", node.file("app.service", PLAIN))).await;
     for typed in ["restart app", "stop app", "unload app", "destroy app"] {
         assert!(succeeds(&node, typed).await.contains("app.service"), "{typed}");
@@ -44,8 +42,7 @@ async fn name_of_a_unit_wins_and_an_unknown_name_is_no_error() {
 
 #[tokio::test(start_paused = true)]
 async fn commands_for_units_take_a_service() {
-    let cluster = Cluster::new();
-    let node = with_stack(&cluster).await;
+    let (_cluster, node) = with_stack().await;
     assert!(succeeds(&node, "cat web.app").await.contains("Instances=2"));
     for typed in ["why web.app", "why app"] {
         let said = succeeds(&node, typed).await;
@@ -69,8 +66,7 @@ async fn commands_for_units_take_a_service() {
 
 #[tokio::test(start_paused = true)]
 async fn journal_looks_for_an_instance_that_was_given_up() {
-    let cluster = Cluster::new();
-    let node = with_stack(&cluster).await;
+    let (_cluster, node) = with_stack().await;
     let broken =
         node.file("web.app@.service", "[X-Service]\nHealthCheck=exec:fail\nHealthyWithin=2s");
     refuses(&node, &format!("deploy {broken}"), "\nhint: `corebox logs web.app` shows").await;

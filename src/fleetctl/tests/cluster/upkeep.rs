@@ -7,8 +7,7 @@ use fleet_api::wire::api::{MachineConditions, Rebalance};
 
 #[tokio::test(start_paused = true)]
 async fn removed_unit_file_is_written_again() {
-    let cluster = Cluster::new();
-    let node = nodes(&cluster, 1).await.remove(0);
+    let (cluster, node) = cluster_of_one().await;
     node.start("web.service", PLAIN).await;
     cluster.wait("web", || node.running() == ["web.service"]).await;
     base::file_tree::remove(&node.config.units_directory).unwrap();
@@ -18,8 +17,7 @@ async fn removed_unit_file_is_written_again() {
 
 #[tokio::test(start_paused = true)]
 async fn write_without_an_answer_is_repeated() {
-    let cluster = Cluster::new();
-    let node = nodes(&cluster, 1).await.remove(0);
+    let (cluster, node) = cluster_of_one().await;
     cluster.keys.drop_responses(3);
     assert_eq!(node.put("web.service", Some(PLAIN), None).await, 201);
     cluster.keys.drop_responses(3);
@@ -48,8 +46,7 @@ async fn states_of_dead_machines_and_earlier_boots_are_removed() {
 #[tokio::test(start_paused = true)]
 async fn rebalance_makes_the_planned_moves_one_at_a_time() {
     const PATH: &str = "/fleet/v1/rebalance";
-    let cluster = Cluster::new();
-    let mut nodes = nodes(&cluster, 1).await;
+    let (cluster, mut nodes) = cluster_of(1).await;
     for number in 1..=6 {
         nodes[0].start(&format!("web@{number}.service"), PLAIN).await;
     }
@@ -78,8 +75,7 @@ async fn rebalance_makes_the_planned_moves_one_at_a_time() {
 
 #[tokio::test(start_paused = true)]
 async fn daemon_leaves_while_the_store_is_away() {
-    let cluster = Cluster::new();
-    let node = nodes(&cluster, 1).await.remove(0);
+    let (cluster, node) = cluster_of_one().await;
     node.start("web.service", PLAIN).await;
     cluster.wait("web", || node.running() == ["web.service"]).await;
     cluster.keys.set_reachable(false);
@@ -89,8 +85,7 @@ async fn daemon_leaves_while_the_store_is_away() {
 
 #[tokio::test(start_paused = true)]
 async fn full_machine_is_named_and_gets_no_new_instance() {
-    let cluster = Cluster::new();
-    let nodes = nodes(&cluster, 3).await;
+    let (cluster, nodes) = cluster_of(3).await;
     let disk = DiskUse { path: "/".into(), bytes_percent: 97, inodes_percent: 1 };
     nodes[0].conditions.send_modify(|conditions| conditions.full_disks = vec![disk.clone()]);
     let is_known = || nodes[2].daemon.api().view().read(|seen| seen.machines()["m1"].is_full());
