@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::services::{serving, shop, succeeds};
+use super::services::{deploy_shop, serving, succeeds};
 use super::*;
 use base::systemd::{Call, Changes, Failure, Lasting, Systemd, Transient, UnitState, Verb};
 
@@ -49,7 +49,7 @@ impl Systemd for Busy {
 #[tokio::test(start_paused = true)]
 async fn instances_stay_listed_while_systemd_is_busy() {
     let (_cluster, mut node) = cluster_of_one().await;
-    succeeds(&node, &format!("deploy {}", shop(&node, "one", "Container=shop-%i"))).await;
+    succeeds(&node, &deploy_shop(&node, "one", "Container=shop-%i")).await;
     let during = Instant::now() + TTL * 5..Instant::now() + TTL * 15;
     node.context.systemd = Arc::new(Busy { inner: node.systemd.clone(), during: during.clone() });
     let nodes = [node.restart().await];

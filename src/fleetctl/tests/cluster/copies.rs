@@ -4,7 +4,7 @@ use super::sites::{Disk, Sites};
 use super::*;
 
 const ONE: &str = "shop_one";
-const DB: &str = "db: {image: db, volumes: [one:/data], x-service: {HealthyAfter: 1s}}";
+pub(super) const DB: &str = "db: {image: db, volumes: [one:/data], x-service: {HealthyAfter: 1s}}";
 
 async fn with_database() -> Sites {
     let sites = Sites::new(3).await;

@@ -11,23 +11,22 @@ fn db(node: &Node, check: &str, more: &str) -> String {
     node.file("db@.service", &format!("[X-Service]\n{options}\n{more}"))
 }
 
+fn deploy_db(node: &Node, check: &str, more: &str) -> String {
+    format!("deploy {}", db(node, check, more))
+}
+
 fn home(nodes: &[Node], unit: &str) -> Option<usize> {
-    nodes.iter().position(|node| node.running().iter().any(|name| name == unit))
+    nodes.iter().position(|node| node.runs(unit))
 }
 
 #[tokio::test(start_paused = true)]
 async fn instance_stays_with_its_data_until_that_is_forgotten() {
     let (cluster, mut nodes) = cluster_of(3).await;
     let [first, other, _] = &nodes[..] else { unreachable!() };
-    succeeds(other, &format!("deploy {}", db(other, "one", "Data=/srv/db"))).await;
+    succeeds(other, &deploy_db(other, "one", "Data=/srv/db")).await;
     first.start("busy.service", &format!("{PLAIN}[X-Fleet]\nMachineID=m1")).await;
-    succeeds(other, &format!("deploy {}", db(other, "two", "Data=/srv/db"))).await;
-    refuses(
-        other,
-        &format!("deploy {}", db(other, "fail", "Data=/srv/db")),
-        "runs version 2: 1 of 1",
-    )
-    .await;
+    succeeds(other, &deploy_db(other, "two", "Data=/srv/db")).await;
+    refuses(other, &deploy_db(other, "fail", "Data=/srv/db"), "runs version 2: 1 of 1").await;
     refuses(
         other,
         &format!("deploy --blue-green {}", db(other, "x", "Data=/srv/db")),
@@ -37,12 +36,7 @@ async fn instance_stays_with_its_data_until_that_is_forgotten() {
     refuses(other, "scale db 2", "all instances would write to the data `/srv/db`").await;
     refuses(other, "data forget --yes /srv/db", "db@1.service runs with this data").await;
     succeeds(other, "stop db@1").await;
-    refuses(
-        other,
-        &format!("deploy {}", db(other, "x", "Data=/srv/db")),
-        "db@1.service is stopped",
-    )
-    .await;
+    refuses(other, &deploy_db(other, "x", "Data=/srv/db"), "db@1.service is stopped").await;
     succeeds(other, "start db@1").await;
     other.start("near.service", "[X-Service]\nData=/srv").await;
     cluster.wait("the directory above", || home(&nodes, "near.service") == Some(0)).await;
@@ -55,13 +49,13 @@ async fn instance_stays_with_its_data_until_that_is_forgotten() {
     cluster.wait("its return", || home(&nodes, DB) == Some(0)).await;
     succeeds(other, "destroy db").await;
     first.start("busy.service", &format!("{PLAIN}[X-Fleet]\nMachineID=m1")).await;
-    succeeds(other, &format!("deploy {}", db(other, "one", "Data=/srv/db"))).await;
+    succeeds(other, &deploy_db(other, "one", "Data=/srv/db")).await;
     assert!(succeeds(other, "data list").await.contains("/srv/db"));
     nodes.remove(0).daemon.halt().await;
     tokio::time::sleep(SOON).await;
     let other = &nodes[0];
     let away = "the data `/srv/db` is on the machine m1, which is offline";
-    refuses(other, &format!("deploy {}", db(other, "two", "Data=/srv/db")), away).await;
+    refuses(other, &deploy_db(other, "two", "Data=/srv/db"), away).await;
     assert!(succeeds(other, "why db@1").await.contains(away));
     assert!(nodes.iter().all(|node| node.calls("start").is_empty()));
     succeeds(other, "data forget --yes /srv").await;
@@ -73,8 +67,7 @@ async fn instance_stays_with_its_data_until_that_is_forgotten() {
 async fn peers_are_listed_early_and_stop_one_at_a_time() {
     let (cluster, nodes) = cluster_of(3).await;
     let [first, second, third] = &nodes[..] else { unreachable!() };
-    let deploy =
-        |check| format!("deploy {}", db(first, check, "Instances=3\nPeers=true\nData=/srv/db%i"));
+    let deploy = |check| deploy_db(first, check, "Instances=3\nPeers=true\nData=/srv/db%i");
 
     let failing = deploy("fail");
     let all_listed = cluster.wait("all instances", || listed(first).len() == 3);
@@ -103,7 +96,7 @@ async fn state_directory_is_left_only_with_its_machine() {
     let (cluster, mut nodes) = cluster_of(2).await;
     let state = "Port=5432\n[Service]\nStateDirectory=db\nHealthCheck=x";
     for check in ["one", "two"] {
-        let said = succeeds(&nodes[1], &format!("deploy {}", db(&nodes[1], check, state))).await;
+        let said = succeeds(&nodes[1], &deploy_db(&nodes[1], check, state)).await;
         assert!(
             said.contains("`Data=/var/lib/NAME`") && said.contains("`HealthCheck=` has no effect"),
             "{said}"
@@ -119,7 +112,7 @@ async fn state_directory_is_left_only_with_its_machine() {
 async fn instance_in_place_serves_as_soon_as_it_passes() {
     let (cluster, nodes) = cluster_of(1).await;
     let node = &nodes[0];
-    succeeds(node, &format!("deploy {}", db(node, "one", "Data=db\nStopAfter=0"))).await;
+    succeeds(node, &deploy_db(node, "one", "Data=db\nStopAfter=0")).await;
     succeeds(node, &format!("deploy --no-block {}", db(node, "two", "Data=db\nStopAfter=0"))).await;
     cluster.wait("the stop", || !node.calls("stop").is_empty()).await;
     let away = cluster
@@ -215,19 +208,8 @@ async fn stack_migrates_once_for_each_version_and_stops_at_a_failure() {
     .await;
     succeeds(&nodes[0], "rollback migrate.shop").await;
     assert_eq!(listed(&nodes[1]).len(), 4);
-    assert!(
-        cluster
-            .keys
-            .get("/services/db.shop/1", Read::QUORUM)
-            .await
-            .unwrap()
-            .event
-            .node
-            .unwrap()
-            .value
-            .unwrap()
-            .contains("10.42.0.2")
-    );
+    let entry = rpc::document::read(&*cluster.keys, "/services/db.shop/1").await.unwrap();
+    assert!(entry.unwrap().0.contains("10.42.0.2"));
     assert_eq!(deploy("destroy", "app:2", "up", "").await.0, (0, [1, 3, 6]));
     assert_eq!(all_running(&nodes), [""; 0]);
     assert!(succeeds(&nodes[0], "data list").await.contains("shop_data"));

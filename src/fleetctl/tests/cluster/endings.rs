@@ -15,7 +15,7 @@ fn seed(node: &Node, head: &str) -> String {
 
 /// Waits until a unit runs, and then takes it through these states of systemd.
 async fn ends(cluster: &Cluster, node: &Node, unit: &str, states: &[(&str, &str)]) {
-    cluster.wait(unit, || node.running().iter().any(|name| name == unit)).await;
+    cluster.wait(unit, || node.runs(unit)).await;
 
     for (active, sub) in states {
         sleep(Duration::from_millis(500)).await;

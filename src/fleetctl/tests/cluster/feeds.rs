@@ -1,7 +1,7 @@
 //! A cluster that counts as large: most daemons follow only their own units.
 
 use super::*;
-use crate::tests::cluster::services::{serving, shop, succeeds, watched};
+use crate::tests::cluster::services::{deploy_shop, serving, shop, succeeds, watched};
 
 const FEEDS: [(&str, &str); 1] = [("FLEET_FEEDS_ABOVE", "2")];
 
@@ -30,7 +30,7 @@ async fn fed_machines_run_units_and_services_and_answer_clients() {
     }
     cluster.wait("all", || all_running(&nodes).len() == 16).await;
     assert_eq!(nodes[7].daemon.api().view().read(|seen| seen.jobs().count()), 0);
-    succeeds(&nodes[0], &format!("deploy {}", shop(&nodes[0], "one", ""))).await;
+    succeeds(&nodes[0], &deploy_shop(&nodes[0], "one", "")).await;
     for typed in [
         format!("deploy --blue-green {}", shop(&nodes[0], "two", "")),
         "drain m6".to_owned(),

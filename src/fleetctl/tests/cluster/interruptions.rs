@@ -1,6 +1,6 @@
 //! A deploy that stops after any of its steps is completed by the same command.
 
-use super::copies::expect;
+use super::copies::{DB, expect};
 use super::networks::with_flannel;
 use super::sites::Sites;
 use super::*;
@@ -14,7 +14,6 @@ use stacks::gather::{Sources, Survey};
 use stacks::plan::{Step, plan};
 use stacks::progress::{Progress, Report, Warning};
 
-const DB: &str = "db: {image: db, volumes: [one:/data], x-service: {HealthyAfter: 1s}}";
 const WEB: &str = "web: {image: db, depends_on: [db], deploy: {replicas: 2}, \
                    x-service: {HealthyAfter: 1s}, networks: {default: {aliases: [shop]}}}";
 

@@ -180,6 +180,10 @@ impl Node {
             .collect()
     }
 
+    fn runs(&self, unit: &str) -> bool {
+        self.running().iter().any(|name| name == unit)
+    }
+
     /// Stops the daemon like a crash and starts it again.
     async fn restart(self) -> Self {
         self.daemon.halt().await;

@@ -1,11 +1,9 @@
 //! Deploys that isolate a stack, and those that are refused before anything changes.
 
-use super::copies::expect;
+use super::copies::{DB, expect};
 use super::sites::Sites;
 use rpc::keys::{Keys as _, Read, Write};
 use rpc::wire::isolation::RANGE_KEY;
-
-const DB: &str = "db: {image: db, volumes: [one:/data], x-service: {HealthyAfter: 1s}}";
 
 async fn set(sites: &Sites, key: &str, value: &str) {
     sites.cluster.keys.put(key, Write::set(value)).await.unwrap();

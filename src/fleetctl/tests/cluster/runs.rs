@@ -22,9 +22,8 @@ fn starts(nodes: &[Node]) -> usize {
 
 /// Waits for the next run, and returns its machine.
 async fn runner<'a>(cluster: &Cluster, nodes: &'a [Node]) -> &'a Node {
-    let runs = |node: &&Node| node.running().iter().any(|name| name == RUN);
-    cluster.wait_within(MINUTES_2, "a run", || nodes.iter().any(|it| runs(&it))).await;
-    nodes.iter().find(runs).unwrap()
+    cluster.wait_within(MINUTES_2, "a run", || nodes.iter().any(|node| node.runs(RUN))).await;
+    nodes.iter().find(|node| node.runs(RUN)).unwrap()
 }
 
 /// Lets the next run end in a state of systemd, and returns the job's problem after that.

@@ -54,6 +54,10 @@ pub(super) fn shop(node: &Node, check: &str, more: &str) -> String {
     node.file("shop@.service", &format!("[X-Service]\n{options}\nHealthCheck=exec:{check}\n{more}"))
 }
 
+pub(super) fn deploy_shop(node: &Node, check: &str, more: &str) -> String {
+    format!("deploy {}", shop(node, check, more))
+}
+
 /// Returns the units that the lists of a machine name.
 pub(super) fn listed(node: &Node) -> Vec<(String, String)> {
     let read = node.context.directory.read(|all| {
@@ -109,7 +113,7 @@ pub(super) async fn refuses(node: &Node, typed: &str, why: &str) {
 /// Returns a cluster on which version `one` runs.
 pub(super) async fn deployed(count: usize) -> (Cluster, Vec<Node>) {
     let (cluster, nodes) = cluster_of(count).await;
-    let said = succeeds(&nodes[0], &format!("deploy {}", shop(&nodes[0], "one", ""))).await;
+    let said = succeeds(&nodes[0], &deploy_shop(&nodes[0], "one", "")).await;
     assert!(
         said.ends_with("shop@.service runs version 1: 3 of 3 instances are healthy\n"),
         "{said}"
@@ -120,7 +124,7 @@ pub(super) async fn deployed(count: usize) -> (Cluster, Vec<Node>) {
 #[tokio::test(start_paused = true)]
 async fn instances_keep_their_clients_while_docker_is_busy() {
     let (cluster, nodes) = cluster_of(1).await;
-    succeeds(&nodes[0], &format!("deploy {}", shop(&nodes[0], "one", "Container=shop-%i"))).await;
+    succeeds(&nodes[0], &deploy_shop(&nodes[0], "one", "Container=shop-%i")).await;
     *cluster.checks.docker_hangs.lock() = true;
     tokio::time::sleep(SOON).await;
     assert_eq!(serving(&nodes), ["one"; 3]);
@@ -132,8 +136,7 @@ async fn instances_keep_their_clients_while_docker_is_busy() {
 async fn new_version_replaces_the_old_one_and_a_broken_one_does_not() {
     for (machines, promise) in [(4, 3), (3, 2)] {
         let (_cluster, nodes) = deployed(machines).await;
-        let (exit, said, fewest) =
-            watched(&nodes, &format!("deploy {}", shop(&nodes[0], "two", ""))).await;
+        let (exit, said, fewest) = watched(&nodes, &deploy_shop(&nodes[0], "two", "")).await;
         assert!(said.contains("-HealthCheck=exec:one\n+HealthCheck=exec:two\n"), "{said}");
         assert_eq!(
             (exit, fewest, serving(&nodes)),
@@ -143,8 +146,7 @@ async fn new_version_replaces_the_old_one_and_a_broken_one_does_not() {
         for (check, why) in
             [("fail", "has failed on 10.0.0."), ("hang", "the check has no result after 2s")]
         {
-            let (exit, said, fewest) =
-                watched(&nodes, &format!("deploy {}", shop(&nodes[0], check, ""))).await;
+            let (exit, said, fewest) = watched(&nodes, &deploy_shop(&nodes[0], check, "")).await;
             assert!(
                 said.contains(why) && said.ends_with("version 2: 3 of 3 instances are healthy\n"),
                 "{said}"
@@ -200,11 +202,9 @@ async fn instances_follow_the_number_with_their_companions() {
     let node = &nodes[0];
     let side = node.file("side@.service", "[X-Fleet]\nMachineOf=shop@%i.service\n");
     succeeds(node, &format!("submit {side}")).await;
-    for (typed, count) in [
-        ("scale shop 4", 4),
-        ("scale shop@.service 2", 2),
-        (&format!("deploy {}", shop(node, "two", "")), 2),
-    ] {
+    for (typed, count) in
+        [("scale shop 4", 4), ("scale shop@.service 2", 2), (&deploy_shop(node, "two", ""), 2)]
+    {
         succeeds(node, typed).await;
         cluster.wait("companions", || all_running(&nodes).len() == 2 * count).await;
         for running in nodes.iter().map(Node::running).filter(|units| !units.is_empty()) {
@@ -214,12 +214,11 @@ async fn instances_follow_the_number_with_their_companions() {
     refuses(node, "scale shop 5", "only 4 of 5 instances fit: on 10.0.0.1, `shop@").await;
     refuses(
         node,
-        &format!("deploy {}", shop(node, "big", "Memory=2G")),
+        &deploy_shop(node, "big", "Memory=2G"),
         "needs 2048 MiB of memory, and 1024 MiB are free",
     )
     .await;
-    refuses(node, &format!("deploy {}", shop(node, "two", "Replicas=2")), "has no key `Replicas`")
-        .await;
+    refuses(node, &deploy_shop(node, "two", "Replicas=2"), "has no key `Replicas`").await;
     refuses(
         node,
         &format!("submit --replace {}", shop(node, "three", "")),
@@ -235,8 +234,7 @@ async fn instances_follow_the_number_with_their_companions() {
         host.systemd
             .fail_on_start(&UnitName::parse(&format!("side@{number}.service")).unwrap(), true);
     }
-    refuses(node, &format!("deploy {}", shop(node, "three", "")), "a companion does not work")
-        .await;
+    refuses(node, &deploy_shop(node, "three", ""), "a companion does not work").await;
     succeeds(node, "destroy shop").await;
     cluster.wait("nothing", || all_running(&nodes).is_empty() && listed(node).is_empty()).await;
 }
@@ -246,8 +244,7 @@ async fn fix_is_deployed_while_a_machine_is_down() {
     let (cluster, mut nodes) = deployed(3).await;
     nodes.remove(2).daemon.halt().await;
     tokio::time::sleep(SOON).await;
-    let (exit, said, fewest) =
-        watched(&nodes, &format!("deploy {}", shop(&nodes[0], "two", ""))).await;
+    let (exit, said, fewest) = watched(&nodes, &deploy_shop(&nodes[0], "two", "")).await;
     assert_eq!((exit, fewest, &*serving(&nodes).join(" ")), (0, 1, "two two"), "{said}");
     nodes.push(cluster.node("m3"));
     cluster.wait("the third", || serving(&nodes) == ["two"; 3]).await;
@@ -320,8 +317,7 @@ async fn login_that_is_started_by_hand_needs_https_too() {
 async fn route_belongs_to_its_service_until_that_is_destroyed() {
     let (cluster, nodes) = cluster_of(3).await;
     let node = &nodes[0];
-    succeeds(node, &format!("deploy {}", shop(node, "one", "Route=Host(`a`)\nAllow=10.0.0.1")))
-        .await;
+    succeeds(node, &deploy_shop(node, "one", "Route=Host(`a`)\nAllow=10.0.0.1")).await;
     let entry = node.context.directory.get(&("shop".into(), "1".into())).unwrap();
     assert_eq!(
         (entry.route, entry.frontend.unwrap().allow),
@@ -346,7 +342,7 @@ async fn route_belongs_to_its_service_until_that_is_destroyed() {
 #[tokio::test(start_paused = true)]
 async fn leaving_instance_runs_while_a_balancer_uses_it() {
     let (cluster, nodes) = cluster_of(3).await;
-    succeeds(&nodes[0], &format!("deploy {}", shop(&nodes[0], "one", "Route=Host(`%p`)"))).await;
+    succeeds(&nodes[0], &deploy_shop(&nodes[0], "one", "Route=Host(`%p`)")).await;
     let entry = |number: u8| {
         let entry = nodes[0].context.directory.get(&("shop".into(), number.to_string())).unwrap();
         assert_eq!(entry.route.as_deref(), Some("Host(`shop`)"));
@@ -440,6 +436,6 @@ async fn units_that_were_started_by_hand_are_the_first_version() {
         nodes.iter().flat_map(|node| node.calls("stop")).collect::<Vec<_>>(),
         ["stop shop@4.service"]
     );
-    succeeds(&nodes[0], &format!("deploy {}", shop(&nodes[0], "two", ""))).await;
+    succeeds(&nodes[0], &deploy_shop(&nodes[0], "two", "")).await;
     assert_eq!((serving(&nodes).len(), all_running(&nodes).len()), (3, 3));
 }
