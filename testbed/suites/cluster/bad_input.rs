@@ -49,10 +49,8 @@ fn second_process_on_a_data_directory_is_refused() {
 fn address_in_use_is_named() {
     let test_env = super::test_env("in-use");
     let member = super::alone(&test_env);
-    let mut second = Member::new(&test_env, "second").unwrap();
+    let mut second = super::unstarted(&test_env, "second");
     second.client = member.client;
-    let listed = second.listed();
-    let second = second.flag("initial-cluster", listed);
     let address = member.client.to_string();
     refuses(&second, &["cannot listen on", &address, "choose another port"]);
 }

@@ -223,7 +223,7 @@ fn soak_browser_sees_a_deploy_a_lost_machine_and_a_lost_quorum() {
 #[test]
 fn soak_browser_shows_a_thousand_machines() {
     let test_env = crate::test_env("thousand-machines");
-    let mut member = test_env.cluster(&["store"]).unwrap().remove(0);
+    let mut member = crate::unstarted(&test_env, "store");
     member.start_healthy().unwrap();
     let endpoint = format!("http://{}", member.client);
     let writes = large_registry(&endpoint);

@@ -18,7 +18,7 @@ fn one_and_another(test_env: &TestEnv, program: &Path) -> (Member, Member) {
     let set = |member: Member| {
         member.by(program).flag("enable-v2", "true").flag("strict-reconfig-check", "false")
     };
-    let mut one = set(test_env.cluster(&["one"]).unwrap().remove(0));
+    let mut one = set(super::unstarted(test_env, "one"));
     one.start_healthy().unwrap();
     (one, set(Member::new(test_env, "two").unwrap()))
 }

@@ -94,10 +94,9 @@ fn encrypted(test_env: &TestEnv, name: &str, needs_certificates: bool) -> Member
     let certs = Program::new(testbed::binary()).args(["certs", "--client", "root", "--dir"]);
     certs.arg(&folder).arg(format!("member={}", test_env.host)).run(ANSWER).unwrap();
     let file = |name: &str| folder.join(name).display().to_string();
-    let member = Member::new(test_env, name).unwrap();
-    let (listed, url) = (member.listed(), format!("https://{}", member.client));
+    let member = super::unstarted(test_env, name);
+    let url = format!("https://{}", member.client);
     let mut member = member
-        .flag("initial-cluster", listed)
         .flag("listen-client-urls", &url)
         .flag("advertise-client-urls", &url)
         .flag("cert-file", file("member.pem"))

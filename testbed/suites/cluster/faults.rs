@@ -151,7 +151,7 @@ fn member_reserves_descriptors_for_itself() {
     const DESCRIPTORS: usize = 100;
     let test_env = super::test_env("descriptors");
     let limited = ["prlimit".to_owned(), format!("--nofile={DESCRIPTORS}:{DESCRIPTORS}")];
-    let mut member = test_env.cluster(&["one"]).unwrap().pop().unwrap().within(&limited);
+    let mut member = super::unstarted(&test_env, "one").within(&limited);
     member.start_healthy().unwrap();
     let text = member.log().unwrap();
     assert!(

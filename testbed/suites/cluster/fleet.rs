@@ -235,7 +235,7 @@ fn duplicate_machine_id_is_refused_until_it_changes() {
 #[test]
 fn fleetd_names_its_missing_store_and_waits_for_it() {
     let test_env = super::test_env("no-store");
-    let mut store = test_env.cluster(&["one"]).unwrap().pop().unwrap();
+    let mut store = super::unstarted(&test_env, "one");
     let mut fleetd = Fleetd::new(&test_env, ID);
     fleetd.start("10.0.0.1", &store);
     let endpoint = format!("http://{}", store.client);

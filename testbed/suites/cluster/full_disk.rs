@@ -19,7 +19,7 @@ struct SmallDisk {
 impl SmallDisk {
     /// Mounts it with these options, and starts a member on it.
     fn with_member(test_env: &TestEnv, options: &str) -> (Self, Member) {
-        let member = test_env.cluster(&["one"]).unwrap().pop().unwrap();
+        let member = super::unstarted(test_env, "one");
         fs::create_dir_all(&member.data).unwrap();
         let (dir, mounted) = (member.data.display().to_string(), test_env.dir.join("mounted"));
         let script = format!(

@@ -72,7 +72,7 @@ fn members_return_after_a_reinstall_a_move_and_a_replacement() {
         reinstall(&mut members[2]);
         are_members(&Vec::from_iter(&members));
     }
-    let list = members.iter().map(Member::listed).collect::<Vec<_>>().join(",");
+    let list = super::initial_cluster(&members);
     let machine =
         |name| healing(Member::new(&test_env, name).unwrap().flag("initial-cluster", &list));
     members[1] = machine("b");
@@ -95,7 +95,7 @@ fn first_member_returns_to_the_cluster_that_has_grown() {
     let mut members = super::started_with(&test_env, &["a"], healing);
     members[0].set("/paid", "yes").unwrap();
     let others = ["b", "c"].map(|name| Member::new(&test_env, name).unwrap());
-    let list = members.iter().chain(&others).map(Member::listed).collect::<Vec<_>>().join(",");
+    let list = super::initial_cluster(members.iter().chain(&others));
     for other in others {
         members.push(healing(other.flag("initial-cluster", &list)));
         members.last_mut().unwrap().start_healthy().unwrap();
@@ -112,7 +112,7 @@ fn first_member_returns_to_the_cluster_that_has_grown() {
 fn copy_of_a_running_member_changes_no_entry() {
     let (test_env, mut members, operator) = started("healing-copy");
     are_members(&Vec::from_iter(&members));
-    let list = members.iter().map(Member::listed).collect::<Vec<_>>().join(",");
+    let list = super::initial_cluster(&members);
     let mut copy = healing(Member::new(&test_env, "d").unwrap().flag("initial-cluster", &list));
     members[1].kill();
     operator.run(&format!("cp -aT {} {}", members[1].data.display(), copy.data.display())).unwrap();
@@ -166,7 +166,7 @@ fn wiped_majority_waits_for_the_survivor_and_its_recovery() {
 #[test]
 fn unlisted_survivor_keeps_empty_machines_from_founding() {
     let (test_env, mut members, _) = started("healing-unlisted");
-    let list = members.iter().map(Member::listed).collect::<Vec<_>>().join(",");
+    let list = super::initial_cluster(&members);
     let mut spare = healing(Member::new(&test_env, "d").unwrap().flag("initial-cluster", &list));
     spare.start_healthy().unwrap();
     members[2].kill();

@@ -122,7 +122,7 @@ fn api_that_is_off_is_not_served() {
     for (name, flag, statuses) in
         [("a", "enable-v2", [404, 200]), ("b", "enable-grpc-gateway", [200, 404])]
     {
-        let mut member = test_env.cluster(&[name]).unwrap().remove(0).flag(flag, "False");
+        let mut member = super::unstarted(&test_env, name).flag(flag, "False");
         member.start_healthy().unwrap();
         let found =
             [member.get("/v2/keys/"), member.ask(&PUT)].map(|answer| answer.unwrap().status);
@@ -135,7 +135,7 @@ fn api_that_is_off_is_not_served() {
 fn http_and_grpc_can_have_ports_of_their_own() {
     let test_env = super::test_env("http-port");
     let http_port = test_env.ports(1).unwrap()[0];
-    let member = test_env.cluster(&["one"]).unwrap().remove(0);
+    let member = super::unstarted(&test_env, "one");
     let mut member = member.flag("listen-client-http-urls", format!("http://{http_port}"));
     member.start().unwrap();
     let put = |at| etcd_v3::run(async { Client::new(at).put("k", "v").await }).unwrap();

@@ -120,9 +120,7 @@ fn acknowledged_writes_survive_a_crash_of_all_members() {
     for (at, member) in members.iter().enumerate() {
         write(member, at * 20, at * 20 + 20);
     }
-    for member in &mut members {
-        member.kill();
-    }
+    members.iter_mut().for_each(Member::kill);
     for member in &mut members {
         member.start().unwrap();
     }

@@ -36,17 +36,17 @@ fn remove(through: &Member, id: &str) {
     assert_eq!(answer.status, 204, "{}", answer.body);
 }
 
-/// Adds a member through another one, without starting it.
-fn add(through: &Member, running: &[&Member], joins: Member) -> Member {
+/// Adds a member through the first running one, without starting it.
+fn add(running: &[Member], joins: Member) -> Member {
     let wanted = json!({ "peerURLs": [format!("http://{}", joins.peer)] }).to_string();
     // Right after a change a member may not have answered its leader yet.
     wait::until("the member to be added", START, || {
-        let answer = ask(through, "POST", "/v2/members", Some(&wanted));
+        let answer = ask(&running[0], "POST", "/v2/members", Some(&wanted));
         if answer.status == 201 { Ok(()) } else { Err(answer.body) }
     })
     .unwrap();
-    let all: Vec<_> = running.iter().copied().chain([&joins]).map(Member::listed).collect();
-    joins.flag("initial-cluster", all.join(",")).flag("initial-cluster-state", "existing")
+    let all = super::initial_cluster(running.iter().chain([&joins]));
+    joins.flag("initial-cluster", all).flag("initial-cluster-state", "existing")
 }
 
 /// Waits until a member is a voter.
@@ -89,8 +89,7 @@ fn member_without_its_data_does_not_start_and_can_be_replaced() {
     fs::remove_dir_all(&members[victim].data).ok();
     let old = members.remove(victim);
     let again = Member::at(&test_env.dir, &old.name, old.client, old.peer);
-    let rest: Vec<_> = members.iter().collect();
-    let mut again = add(rest[0], &rest, again);
+    let mut again = add(&members, again);
     again.start_healthy().unwrap();
     assert_eq!(again.value("/paid").unwrap(), "yes");
     // The test needs its vote below, once another member is killed.
@@ -223,8 +222,7 @@ fn timed_cluster_shrinks_and_grows_under_load_without_losing_a_write() {
 
 /// Adds a member and waits until it serves and is a voter.
 fn add_and_start(test_env: &TestEnv, running: &[Member], name: &str) -> Member {
-    let running: Vec<_> = running.iter().collect();
-    let mut member = add(running[0], &running, Member::new(test_env, name).unwrap());
+    let mut member = add(running, Member::new(test_env, name).unwrap());
     member.start_healthy().unwrap();
     wait_until_voter(&member);
     member

@@ -10,9 +10,8 @@ use testbed::wait;
 
 /// Makes a proxy whose `--initial-cluster` lists these members.
 fn proxy(test_env: &TestEnv, members: &[Member], mode: &str) -> Member {
-    let listed: Vec<_> = members.iter().map(Member::listed).collect();
     let proxy = Member::new(test_env, "proxy").unwrap();
-    proxy.flag("proxy", mode).flag("initial-cluster", listed.join(","))
+    proxy.flag("proxy", mode).flag("initial-cluster", super::initial_cluster(members))
 }
 
 /// Runs a stock client that knows only this endpoint.
@@ -116,7 +115,7 @@ fn read_only_proxy_refuses_writes() {
 #[test]
 fn proxy_reports_missing_members_and_recovers() {
     let test_env = super::test_env("proxy-first");
-    let mut member = test_env.cluster(&["one"]).unwrap().remove(0);
+    let mut member = super::unstarted(&test_env, "one");
     let mut proxy = proxy(&test_env, std::slice::from_ref(&member), "on");
     proxy.start().unwrap();
     let refused = wait::until("an answer", START, || proxy.get("/v2/keys/")).unwrap();
@@ -158,9 +157,8 @@ fn data_directory_selects_the_proxy_mode() {
 fn data_of_a_real_proxy_is_taken_over() {
     let test_env = super::test_env("proxy-real");
     let real = testbed::peers().join("debian/etcd");
-    let theirs =
-        test_env.cluster(&["theirs"]).unwrap().remove(0).by(&real).flag("enable-v2", "true");
-    for mut member in [theirs, test_env.cluster(&["ours"]).unwrap().remove(0)] {
+    let theirs = super::unstarted(&test_env, "theirs").by(&real).flag("enable-v2", "true");
+    for mut member in [theirs, super::unstarted(&test_env, "ours")] {
         member.start_healthy().unwrap();
         member.set("/k", "1").unwrap();
         let mut proxy = proxy(&test_env, std::slice::from_ref(&member), "on").by(&real);

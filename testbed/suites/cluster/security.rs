@@ -34,13 +34,8 @@ fn copy(from: &Path, to: &Path, names: &[&str]) {
 /// A member whose ports accept only the certificates in the directory.
 fn secured(member: Member, folder: &Path) -> Member {
     let file = |name: &str| folder.join(name).to_string_lossy().into_owned();
-    let (client, peer) = (format!("https://{}", member.client), format!("https://{}", member.peer));
     let name = member.name.clone();
-    let mut member = member
-        .flag("listen-client-urls", &client)
-        .flag("advertise-client-urls", client)
-        .flag("listen-peer-urls", &peer)
-        .flag("initial-advertise-peer-urls", peer)
+    let mut member = super::with_https(member)
         .flag("client-crl-file", file("revoked.pem"))
         .flag("bcrypt-cost", "4");
     for port in ["", "peer-"] {

@@ -79,9 +79,7 @@ fn unknown_arguments_are_named() {
 #[test]
 fn flag_without_effect_logs_one_warning() {
     let test_env = super::test_env("meaning");
-    let mut member = Member::new(&test_env, "one").unwrap().flag("snapshot-count", "5000");
-    let listed = member.listed();
-    member = member.flag("initial-cluster", listed);
+    let mut member = super::unstarted(&test_env, "one").flag("snapshot-count", "5000");
     member.start_healthy().unwrap();
     let output = member.log().unwrap();
     let lines: Vec<_> = output.lines().filter(|line| line.contains("snapshot-count")).collect();
@@ -111,10 +109,8 @@ fn config_file_replaces_all_flags() {
 #[test]
 fn requests_for_unlisted_hosts_are_refused() {
     let test_env = super::test_env("names");
-    let mut member = Member::new(&test_env, "one").unwrap();
-    let listed = member.listed();
+    let mut member = super::unstarted(&test_env, "one").flag("host-whitelist", "elsewhere");
     let host = member.client.ip().to_string();
-    member = member.flag("initial-cluster", listed).flag("host-whitelist", "elsewhere");
     member.start().unwrap();
     let get = || member.ask(&Request { method: "GET", path: "/v2/keys", body: None });
     let answer = wait::until("an answer", START, || get().map_err(|e| e.to_string()));
@@ -130,10 +126,9 @@ fn requests_for_unlisted_hosts_are_refused() {
 #[test]
 fn metrics_are_served_at_their_own_address() {
     let test_env = super::test_env("metrics-url");
-    let mut member = Member::new(&test_env, "one").unwrap();
-    let (listed, address) = (member.listed(), test_env.ports(1).unwrap()[0]);
-    member = member.flag("initial-cluster", listed);
-    member = member.flag("listen-metrics-urls", format!("http://{address}"));
+    let address = test_env.ports(1).unwrap()[0];
+    let mut member =
+        super::unstarted(&test_env, "one").flag("listen-metrics-urls", format!("http://{address}"));
     member.start_healthy().unwrap();
     let get = |path| {
         let request = Request { method: "GET", path, body: None };

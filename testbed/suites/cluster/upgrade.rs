@@ -1,6 +1,6 @@
 //! Rolling updates from the previous release.
 
-use testbed::etcd::START;
+use testbed::etcd::{Member, START};
 use testbed::wait;
 use testbed::writer::Writer;
 
@@ -13,9 +13,8 @@ const PREVIOUS: &str = "00fe681e";
 fn update_in_order(name: &str, order: [usize; 3]) {
     let test_env = super::test_env(name);
     let released = testbed::from_xtask("COREBOX_RELEASED").unwrap().join(PREVIOUS).join("corebox");
-    let members = test_env.cluster(&["a", "b", "c"]).unwrap().into_iter();
-    let mut members: Vec<_> = members.map(|member| member.by_corebox(Some(&released))).collect();
-    super::start_all(&mut members);
+    let as_released = |member: Member| member.by_corebox(Some(&released));
+    let mut members = super::started_with(&test_env, &["a", "b", "c"], as_released);
     let writer = Writer::start(&members);
     for at in order {
         // The leader changes with the updates, so its place in the order is arbitrary.

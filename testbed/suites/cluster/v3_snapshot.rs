@@ -57,11 +57,7 @@ fn restored(mut member: Member, snapshot: &str, restore: Program) -> Member {
 #[test]
 fn snapshots_move_between_stock_etcd_and_ours() {
     let test_env = super::test_env("snapshot-stock");
-    let new = |name: &str| {
-        let member = Member::new(&test_env, name).unwrap();
-        let listed = member.listed();
-        member.flag("initial-cluster", listed)
-    };
+    let new = |name: &str| super::unstarted(&test_env, name);
     let etcdutl = || Program::new(testbed::binary()).arg("etcdutl");
     let mut stock = new("stock").by(&testbed::peers().join("pypi/etcd"));
     stock.start_healthy().unwrap();
@@ -118,7 +114,7 @@ fn backup_of_a_running_member_starts_alone() {
 #[test]
 fn data_of_stock_etcd_moves_over_by_the_printed_command() {
     let test_env = super::test_env("data-of-etcd");
-    let stock = test_env.cluster(&["one"]).unwrap().remove(0);
+    let stock = super::unstarted(&test_env, "one");
     let mut stock = stock.by(&testbed::peers().join("pypi/etcd"));
     stock.start_healthy().unwrap();
     write(&stock, "stock");
@@ -152,7 +148,7 @@ fn restored_cluster_refuses_old_data_and_fills_an_empty_member() {
     as_root(&members[0], &["snapshot", "save", &snapshot]);
     as_root(&members[2], &["put", "k", "later"]);
     members.iter_mut().for_each(Member::kill);
-    let listed = members.iter().map(Member::listed).collect::<Vec<_>>().join(",");
+    let listed = super::initial_cluster(&members);
     for member in &members[..2] {
         std::fs::remove_dir_all(&member.data).unwrap();
         let restore =

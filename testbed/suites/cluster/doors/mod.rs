@@ -93,7 +93,7 @@ impl Site {
         let clients = ["root", "anna", "stranger"].map(|name| format!("--client={name}"));
         certs.arg(format!("server={}", test_env.host)).args(clients).run(ANSWER).unwrap();
         let metrics = test_env.ports(1).unwrap()[0];
-        let member = test_env.cluster(&["one"]).unwrap().remove(0).flag("bcrypt-cost", "4");
+        let member = super::unstarted(&test_env, "one").flag("bcrypt-cost", "4");
         roles::write_files(&certificates);
         let mut member = with_tls(member, &certificates, metrics)
             .flag("auth-for-status", for_status.to_string());

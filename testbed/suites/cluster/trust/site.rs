@@ -190,17 +190,7 @@ impl Site {
         for file in cluster_tls::files(secret, &settings, taken.as_ref()).unwrap() {
             machine.write(&file.path, &file.content);
         }
-        let mut member = self.members.remove(at).flag("secure-in-steps", "true");
-        let (client, peer) =
-            (format!("https://{}", member.client), format!("https://{}", member.peer));
-        for (flag, url) in [
-            ("listen-client", &client),
-            ("advertise-client", &client),
-            ("listen-peer", &peer),
-            ("initial-advertise-peer", &peer),
-        ] {
-            member = member.flag(&format!("{flag}-urls"), url);
-        }
+        let mut member = crate::with_https(self.members.remove(at).flag("secure-in-steps", "true"));
         let file = |name: &str| machine.path("/run/corebox/tls").join(name).display().to_string();
         for (flag, name) in [
             ("cert-file", "member.pem"),
