@@ -9,8 +9,11 @@ use testbed::http::Request;
 use testbed::wait;
 
 fn etcdctl(endpoint: &str, words: &[&str]) -> String {
-    let program = crate::stock_etcdctl().env("ETCDCTL_API", "3");
-    program.arg(format!("--endpoints={endpoint}")).args(words).run(ANSWER).unwrap()
+    crate::stock_etcdctl("3")
+        .arg(format!("--endpoints={endpoint}"))
+        .args(words)
+        .run(ANSWER)
+        .unwrap()
 }
 
 /// Sends a `GET` over HTTP/1.1; the answer may be chunked.
@@ -188,7 +191,7 @@ fn metrics_fill_the_dashboard_of_etcd() {
 #[test]
 fn stock_etcdctl_shows_why_users_cannot_be_enabled() {
     let member = super::one_member("no-root");
-    let program = crate::stock_etcdctl().env("ETCDCTL_API", "2");
+    let program = crate::stock_etcdctl("2");
     let endpoint = format!("--endpoints=http://{}", member.client);
     let refused = program.arg(endpoint).args(["auth", "enable"]).finish(ANSWER).unwrap();
     let output = refused.stdout + &refused.stderr;

@@ -9,12 +9,8 @@ use testbed::process::{Lifetime, Program};
 use testbed::wait;
 
 pub(super) fn etcdctl(members: &[&Member], words: &[&str]) -> Program {
-    let endpoints: Vec<_> = members.iter().map(|member| member.client.to_string()).collect();
-    Program::new(testbed::binary())
-        .arg("etcdctl")
-        .env("ETCDCTL_API", "3")
-        .env("ETCDCTL_ENDPOINTS", endpoints.join(","))
-        .args(words)
+    let endpoints = crate::endpoints(members.iter().copied());
+    crate::own_etcdctl("3").env("ETCDCTL_ENDPOINTS", endpoints).args(words)
 }
 
 /// Returns the output of a command that succeeds.
@@ -174,9 +170,8 @@ fn lease_is_kept_alive_until_it_is_revoked() {
 
 #[test]
 fn unreachable_endpoints_are_all_named() {
-    let outcome = Program::new(testbed::binary())
-        .args(["etcdctl", "--endpoints", "127.0.0.1:1,localhost:1", "get", "a"])
-        .env("ETCDCTL_API", "3")
+    let outcome = crate::own_etcdctl("3")
+        .args(["--endpoints", "127.0.0.1:1,localhost:1", "get", "a"])
         .finish(ANSWER)
         .unwrap();
     assert_eq!(outcome.status.code(), Some(2));

@@ -24,9 +24,7 @@ fn one_and_another(test_env: &TestEnv, program: &Path) -> (Member, Member) {
 }
 
 fn etcdctl(api: &str, member: &Member, words: &[&str]) -> Program {
-    Program::new(testbed::binary())
-        .arg("etcdctl")
-        .env("ETCDCTL_API", api)
+    crate::own_etcdctl(api)
         .env("ETCDCTL_ENDPOINTS", format!("http://{}", member.client))
         .args(words)
 }

@@ -91,8 +91,7 @@ fn commands_of_the_warning_close_the_other_api() {
 /// Starts a cluster of one with an authority of its own, in the directory `name`.
 fn encrypted(test_env: &TestEnv, name: &str, needs_certificates: bool) -> Member {
     let folder = test_env.dir.join(format!("{name}-certs"));
-    let certs = Program::new(testbed::binary()).args(["certs", "--client", "root", "--dir"]);
-    certs.arg(&folder).arg(format!("member={}", test_env.host)).run(ANSWER).unwrap();
+    super::certs(&folder, &["--client", "root", &format!("member={}", test_env.host)]);
     let file = |name: &str| folder.join(name).display().to_string();
     let member = super::unstarted(test_env, name);
     let url = format!("https://{}", member.client);
@@ -105,10 +104,9 @@ fn encrypted(test_env: &TestEnv, name: &str, needs_certificates: bool) -> Member
         member = member.flag("trusted-ca-file", file("ca.pem")).flag("client-cert-auth", "true");
     }
     member.start().unwrap();
-    let health = Program::new(testbed::binary())
-        .args(["etcdctl", "--endpoints", &url, "--cacert", &file("ca.pem"), "put", "owner", name])
-        .args(["--cert", &file("root.pem"), "--key", &file("root-key.pem")])
-        .env("ETCDCTL_API", "3");
+    let health = crate::own_etcdctl("3")
+        .args(["--endpoints", &url, "--cacert", &file("ca.pem"), "put", "owner", name])
+        .args(["--cert", &file("root.pem"), "--key", &file("root-key.pem")]);
     wait::until("the member to take a write", START, || {
         let outcome = health.finish(ANSWER).map_err(|error| error.to_string())?;
         if outcome.status.success() { Ok(()) } else { Err(outcome.stderr) }

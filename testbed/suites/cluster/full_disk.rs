@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use testbed::etcd::{Member, START, TestEnv};
-use testbed::process::{Lifetime, Program, RunningProgram};
+use testbed::process::{Program, RunningProgram};
 use testbed::wait;
 
 const LIMIT: Duration = wait::GENEROUS;
@@ -21,23 +21,9 @@ impl SmallDisk {
     fn with_member(test_env: &TestEnv, options: &str) -> (Self, Member) {
         let member = super::unstarted(test_env, "one");
         fs::create_dir_all(&member.data).unwrap();
-        let (dir, mounted) = (member.data.display().to_string(), test_env.dir.join("mounted"));
-        let script = format!(
-            "mount -t tmpfs -o {options} none {dir} && touch {} && exec sleep infinity",
-            mounted.display()
-        );
-        let mut namespace = Program::line("unshare --user --map-root-user --mount sh -c")
-            .arg(script)
-            .start(Lifetime::Owned, &test_env.dir.join("mount.log"))
-            .unwrap();
-        wait::until("the small disk", LIMIT, || {
-            namespace.check().map_err(|error| error.to_string())?;
-            if mounted.exists() { Ok(()) } else { Err("not mounted".to_owned()) }
-        })
-        .unwrap();
-        let enter =
-            format!("nsenter --user --mount --preserve-credentials -t {} --", namespace.id());
-        let within: Vec<_> = enter.split(' ').map(str::to_owned).collect();
+        let dir = member.data.display().to_string();
+        let mount = format!("mount -t tmpfs -o {options} none {dir}");
+        let (namespace, within) = super::namespace(test_env, "mount", &mount);
         let mut member = member.within(&within);
         member.start_healthy().unwrap();
         (Self { _namespace: namespace, within, dir }, member)

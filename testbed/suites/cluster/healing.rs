@@ -120,8 +120,7 @@ fn copy_of_a_running_member_changes_no_entry() {
     let before = listed(&members[0]);
 
     // The original follows, and then leads.
-    let endpoints =
-        members.iter().map(|member| member.client.to_string()).collect::<Vec<_>>().join(",");
+    let endpoints = crate::endpoints(&members);
     for (round, name) in ["a", "b"].into_iter().enumerate() {
         let id = before.iter().find(|member| member["name"] == name).unwrap()["id"].as_str();
         let hand_over = format!("etcdctl --endpoints {endpoints} move-leader {}", id.unwrap());

@@ -78,8 +78,7 @@ const INSTALLERS: [(&str, &str, &str); 8] = [
 #[test]
 fn members_start_with_the_settings_of_installers() {
     let test_env = super::test_env("installers");
-    let certs = Program::new(testbed::binary()).args(["certs", "--dir"]).arg(&test_env.dir);
-    certs.arg(format!("one={}", test_env.host)).run(ANSWER).unwrap();
+    super::certs(&test_env.dir, &[&format!("one={}", test_env.host)]);
     for (installer, scheme, own) in INSTALLERS {
         let ports = test_env.ports(4).unwrap();
         let certificates = if scheme == "https" { CERTIFICATES } else { "" };
@@ -225,11 +224,8 @@ fn watch_with_a_signed_token_outlives_other_changes_of_roles() {
     let set = |member: Member| member.flag("auth-token", &token).flag("bcrypt-cost", "4");
     let member = super::started_with(&test_env, &["one"], set).remove(0);
     let etcdctl = |words: &str| {
-        let program = Program::new(testbed::binary()).args(["etcdctl", "--user=root:pw"]);
-        program
-            .env("ETCDCTL_API", "3")
-            .arg(format!("--endpoints={}", member.client))
-            .args(words.split(' '))
+        let endpoint = format!("--endpoints={}", member.client);
+        crate::own_etcdctl("3").args(["--user=root:pw", &endpoint]).args(words.split(' '))
     };
     for words in ["user add root:pw", "auth enable", "put k first"] {
         etcdctl(words).run(ANSWER).unwrap();

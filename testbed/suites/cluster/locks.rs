@@ -4,22 +4,10 @@
 use std::net::SocketAddrV4;
 use std::path::{Path, PathBuf};
 
-use testbed::etcd::{ANSWER, TestEnv};
+use testbed::etcd::ANSWER;
 use testbed::http::Request;
 use testbed::process::{Lifetime, Program, RunningProgram};
 use testbed::wait;
-
-/// Starts `etcd grpc-proxy` for a member, and waits until it listens.
-fn grpc_proxy(test_env: &TestEnv, member: SocketAddrV4) -> (RunningProgram, SocketAddrV4) {
-    let address = test_env.ports(1).unwrap()[0];
-    let running = Program::new(testbed::binary())
-        .args(["etcd", "grpc-proxy", "start", "--namespace=below/"])
-        .args([format!("--endpoints={member}"), format!("--listen-addr={address}")])
-        .start(Lifetime::Owned, &test_env.dir.join("grpc-proxy.log"))
-        .unwrap();
-    wait::until("the proxy to listen", ANSWER, || std::net::TcpStream::connect(address)).unwrap();
-    (running, address)
-}
 
 /// Clients of one endpoint, with their output in a directory.
 struct Clients {
@@ -30,7 +18,7 @@ struct Clients {
 impl Clients {
     fn program(&self, client: &str, words: &[&str]) -> Program {
         let program = match client {
-            "stock" => crate::stock_etcdctl().env("ETCDCTL_API", "3"),
+            "stock" => crate::stock_etcdctl("3"),
             _ => Program::new(testbed::binary()).arg("etcdctl"),
         };
         program.arg(format!("--endpoints={}", self.endpoint)).args(words)
@@ -68,7 +56,9 @@ fn wait_for_line(log: &Path, line: &str) {
 fn stock_and_own_clients_share_locks_and_elections() {
     let test_env = super::test_env("locks");
     let member = super::alone(&test_env);
-    let (_proxy, proxy) = grpc_proxy(&test_env, member.client);
+    let endpoints = format!("--endpoints={}", member.client);
+    let (_proxy, proxy) =
+        super::forwarder(&test_env, &["grpc-proxy", "start", "--namespace=below/", &endpoints]);
     for endpoint in [member.client, proxy] {
         let clients = Clients { endpoint, dir: test_env.dir.clone() };
         for (first, second) in [("stock", "own"), ("own", "stock")] {

@@ -5,7 +5,7 @@ use std::net::SocketAddrV4;
 use serde_json::{Value, json};
 use testbed::etcd::{ANSWER, Member, START, TestEnv};
 use testbed::http::{self, HttpResponse, Request};
-use testbed::process::{Lifetime, Outcome, Program, RunningProgram};
+use testbed::process::Outcome;
 use testbed::wait;
 
 /// Makes a proxy whose `--initial-cluster` lists these members.
@@ -16,8 +16,7 @@ fn proxy(test_env: &TestEnv, members: &[Member], mode: &str) -> Member {
 
 /// Runs a stock client that knows only this endpoint.
 fn etcdctl(at: SocketAddrV4, api: &str, words: &[&str]) -> Outcome {
-    let program = crate::stock_etcdctl().env("ETCDCTL_API", api);
-    let program = program.arg(format!("--endpoints=http://{at}"));
+    let program = crate::stock_etcdctl(api).arg(format!("--endpoints=http://{at}"));
     let program = if api == "2" { program.arg("--no-sync") } else { program };
     program.args(words).finish(ANSWER).unwrap()
 }
@@ -176,24 +175,12 @@ fn data_of_a_real_proxy_is_taken_over() {
     }
 }
 
-/// Starts `etcd gateway` and waits until it listens.
-fn gateway(test_env: &TestEnv, members: &[Member]) -> (RunningProgram, SocketAddrV4) {
-    let address = test_env.ports(1).unwrap()[0];
-    let endpoints: Vec<_> = members.iter().map(|member| member.client.to_string()).collect();
-    let running = Program::new(testbed::binary())
-        .args(["etcd", "gateway", "start", "--listen-addr", &address.to_string()])
-        .arg(format!("--endpoints={}", endpoints.join(",")))
-        .start(Lifetime::Owned, &test_env.dir.join("gateway.log"))
-        .unwrap();
-    wait::until("the gateway to listen", START, || std::net::TcpStream::connect(address)).unwrap();
-    (running, address)
-}
-
 #[test]
 fn gateway_connects_stock_clients_to_running_members() {
     let test_env = super::test_env("gateway");
     let mut members = super::started(&test_env, &["a", "b", "c"]);
-    let (mut running, address) = gateway(&test_env, &members);
+    let endpoints = format!("--endpoints={}", super::endpoints(&members));
+    let (mut running, address) = super::forwarder(&test_env, &["gateway", "start", &endpoints]);
     assert_eq!(output_of(address, "3", &["put", "k", "1"]), "OK\n");
     assert_eq!(output_of(address, "2", &["set", "/k", "1"]), "1\n");
     members[1].kill();

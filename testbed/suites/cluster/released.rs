@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use serde_json::Value;
 use testbed::etcd::{ANSWER, Member, START, TestEnv};
 use testbed::http::{self, Request};
-use testbed::process::{Lifetime, Program, RunningProgram};
+use testbed::process::{Program, RunningProgram};
 use testbed::wait;
 
 use super::golden::without_expiration;
@@ -35,25 +35,6 @@ fn recorded(text: &str) -> Vec<Recorded<'_>> {
         found.push(Recorded { method, path, answer });
     }
     found
-}
-
-/// Makes a network namespace in which the recorded peer URLs are free. It lives as long as the
-/// returned process.
-fn network(test_env: &TestEnv) -> (RunningProgram, Vec<String>) {
-    let up = test_env.dir.join("up");
-    let script = format!("ip link set lo up && touch {} && exec sleep infinity", up.display());
-    let mut keeper = Program::line("unshare --user --map-root-user --net sh -c")
-        .arg(script)
-        .start(Lifetime::Owned, &test_env.dir.join("network.log"))
-        .unwrap();
-    wait::until("the network", START, || {
-        keeper.check().map_err(|error| error.to_string())?;
-        if up.exists() { Ok(()) } else { Err("`lo` is not up".to_owned()) }
-    })
-    .unwrap();
-    let id = keeper.id().to_string();
-    let words = ["nsenter", "--user", "--net", "--preserve-credentials", "-t", &id, "--"];
-    (keeper, words.map(str::to_owned).to_vec())
 }
 
 /// A member on a copy of its data. It serves clients on a unix socket, which is reachable from
@@ -142,7 +123,8 @@ fn restored(
     let test_env = super::test_env(&format!("{archive}{}", &commit[..1]));
     let unpack = Program::line("tar --zstd --no-same-owner -C").arg(&test_env.dir);
     unpack.arg("-xf").arg(golden(commit, &format!("{archive}.tar.zst"))).run(START).unwrap();
-    let (network, within) = network(&test_env);
+    // The recorded peer URLs are free in a network of their own.
+    let (network, within) = super::namespace(&test_env, "net", "ip link set lo up");
     let mut members: Vec<_> =
         names.iter().map(|name| Restored::new(&test_env, name, &within)).collect();
     for restored in &mut members {

@@ -10,19 +10,11 @@ use testbed::etcd::{ANSWER, Member, TestEnv};
 use testbed::process::Program;
 use testbed::wait;
 
+use super::certs;
+use super::stock_clients::{node, python, script};
+
 /// Time for members to agree.
 const SOON: Duration = Duration::from_secs(20);
-
-/// Runs `corebox certs` in the directory of a test.
-fn certs(folder: &Path, words: &[&str]) -> String {
-    Program::new(testbed::binary())
-        .arg("certs")
-        .arg("--dir")
-        .arg(folder)
-        .args(words)
-        .run(ANSWER)
-        .unwrap()
-}
 
 /// Copies certificates and their keys.
 fn copy(from: &Path, to: &Path, names: &[&str]) {
@@ -100,8 +92,7 @@ impl Site {
         let endpoints: Vec<_> =
             self.members.iter().map(|member| format!("https://{}", member.client)).collect();
         let file = |name: String| self.certificates.join(name);
-        let mut program = crate::stock_etcdctl()
-            .env("ETCDCTL_API", "3")
+        let mut program = crate::stock_etcdctl("3")
             .arg(format!("--endpoints={}", endpoints.join(",")))
             .arg("--cacert")
             .arg(file("ca.pem".to_owned()));
@@ -244,12 +235,12 @@ fn etcdctl_names_the_likely_cause_of_a_failed_connection() {
         (format!("https://{}", plain.client), "serves only `http://`"),
         (format!("https://{secure}"), "the file with the server's CA"),
     ] {
-        let etcdctl = Program::new(testbed::binary()).arg("etcdctl").env("ETCDCTL_API", "3");
+        let etcdctl = crate::own_etcdctl("3");
         let etcdctl = etcdctl.args(["--endpoints", &endpoint, "get", "k", "--cacert"]);
         let said = etcdctl.arg(other.join("ca.pem")).finish(ANSWER).unwrap().stderr;
         assert!(said.contains(cause), "{endpoint}: {said}");
     }
-    let mut etcdctl = Program::new(testbed::binary()).arg("etcdctl").env("ETCDCTL_API", "3");
+    let mut etcdctl = crate::own_etcdctl("3");
     for (flag, file) in [("--cacert", "ca.pem"), ("--cert", "old.pem"), ("--key", "old-key.pem")] {
         etcdctl = etcdctl.arg(flag).arg(site.certificates.join(file));
     }
@@ -279,13 +270,7 @@ fn users_have_only_the_permissions_of_their_roles() {
 #[test]
 fn libraries_connect_with_certificates_and_passwords() {
     let site = Site::start("secure-clients").with_users();
-    let member = &site.members[0];
-    let run = |program: Program, name: &str| {
-        let program = program
-            .env("CERTIFICATES", &site.certificates)
-            .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("clients").join(name));
-        super::stock_clients::steps(program, name, member);
-    };
-    run(super::stock_clients::python(), "secure_pypi.py");
-    run(super::stock_clients::node(), "secure_npm.cjs");
+    for (program, name) in [(python(), "secure_pypi.py"), (node(), "secure_npm.cjs")] {
+        script(program.env("CERTIFICATES", &site.certificates), name, &site.members[0]);
+    }
 }

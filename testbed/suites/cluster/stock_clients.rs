@@ -19,13 +19,13 @@ fn installed(registry: &str) -> PathBuf {
 }
 
 /// Runs a script with the member's host and port as its arguments.
-fn script(program: Program, name: &str, member: &Member) {
+pub(super) fn script(program: Program, name: &str, member: &Member) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients").join(name);
     steps(program.arg(path), name, member);
 }
 
 /// Runs a program with the member's host and port as arguments, and checks that it reached its end.
-pub(super) fn steps(program: Program, name: &str, member: &Member) {
+fn steps(program: Program, name: &str, member: &Member) {
     let (host, port) = (member.client.ip().to_string(), member.client.port().to_string());
     let output = program.args([host, port]).run(SCRIPT).unwrap_or_else(|error| {
         panic!("{name}: {}", testbed::error::chain(&error));

@@ -67,7 +67,7 @@ fn snapshots_move_between_stock_etcd_and_ours() {
 
     own.set("/v2", "is kept").unwrap();
     write(&own, "own");
-    let stock_restore = crate::stock_etcdctl().env("ETCDCTL_API", "3");
+    let stock_restore = crate::stock_etcdctl("3");
     let back = new("back").by(&testbed::peers().join("pypi/etcd"));
     let back = restored(back, &save(&test_env, &own), stock_restore);
     assert_eq!(content(&back), content(&own));

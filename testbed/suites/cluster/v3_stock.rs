@@ -7,11 +7,8 @@ use testbed::process::{Lifetime, Program};
 use testbed::wait;
 
 fn etcdctl(members: &[&Member], words: &[&str]) -> Program {
-    let endpoints: Vec<_> = members.iter().map(|member| member.client.to_string()).collect();
-    crate::stock_etcdctl()
-        .env("ETCDCTL_API", "3")
-        .arg(format!("--endpoints={}", endpoints.join(",")))
-        .args(words)
+    let endpoints = crate::endpoints(members.iter().copied());
+    crate::stock_etcdctl("3").arg(format!("--endpoints={endpoints}")).args(words)
 }
 
 /// Returns the output of a command that succeeds.

@@ -13,10 +13,10 @@ use etcd::server::v3::JSON_ROUTES;
 use rpc::wire::v3::json;
 use table::{CALLS, GRPC_PROXY, METRICS, Need, PEER, PROXY, ROUTES, Roles};
 use testbed::error::chain;
-use testbed::etcd::{ANSWER, Member, START, TestEnv};
+use testbed::etcd::{ANSWER, Member, TestEnv};
+use testbed::etcd_v3;
 use testbed::http::{self, Request};
-use testbed::process::{Lifetime, Program, RunningProgram};
-use testbed::{etcd_v3, wait};
+use testbed::process::RunningProgram;
 
 const PROOFS: [Proof; 6] = [
     Proof::None,
@@ -89,9 +89,11 @@ impl Site {
     fn start_with(case: &str, for_status: bool) -> Self {
         let test_env = super::test_env(case);
         let certificates = test_env.dir.join("certs");
-        let certs = Program::new(testbed::binary()).args(["certs", "--dir"]).arg(&certificates);
-        let clients = ["root", "anna", "stranger"].map(|name| format!("--client={name}"));
-        certs.arg(format!("server={}", test_env.host)).args(clients).run(ANSWER).unwrap();
+        let server = format!("server={}", test_env.host);
+        super::certs(
+            &certificates,
+            &[&server, "--client=root", "--client=anna", "--client=stranger"],
+        );
         let metrics = test_env.ports(1).unwrap()[0];
         let member = super::unstarted(&test_env, "one").flag("bcrypt-cost", "4");
         roles::write_files(&certificates);
@@ -121,14 +123,12 @@ impl Site {
 
     /// Starts `etcd gateway` or `etcd grpc-proxy`, with its flags before the verb.
     fn forwarder(&self, kind: &str, flags: &[(&str, &str)]) -> (RunningProgram, SocketAddrV4) {
-        let at = self.test_env.ports(1).unwrap()[0];
-        let program = Program::new(testbed::binary())
-            .args(["etcd", kind, &format!("--endpoints=https://{}", self.member.client)])
-            .args(flags.iter().map(|(flag, file)| format!("--{flag}={}", self.file(file))))
-            .args(["start", &format!("--listen-addr={at}")]);
-        let running = program.start(Lifetime::Owned, &self.test_env.dir.join(format!("{at}.log")));
-        wait::until(kind, START, || std::net::TcpStream::connect(at)).unwrap();
-        (running.unwrap(), at)
+        let endpoints = format!("--endpoints=https://{}", self.member.client);
+        let flags: Vec<_> =
+            flags.iter().map(|(flag, file)| format!("--{flag}={}", self.file(file))).collect();
+        let mut words = vec![kind, endpoints.as_str()];
+        words.extend(flags.iter().map(String::as_str).chain(["start"]));
+        super::forwarder(&self.test_env, &words)
     }
 
     /// Sends all requests by one way. Returns a line for each wrong answer.
