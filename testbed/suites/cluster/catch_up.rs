@@ -1,8 +1,6 @@
 //! A member that lags behind the start of the other members' logs.
 
-use std::fs;
-
-use testbed::etcd::{Member, START, TestEnv};
+use testbed::etcd::{Member, START};
 use testbed::wait;
 
 use super::members::leader;
@@ -13,18 +11,12 @@ const WRITES: usize = 5_250;
 const VALUE_BYTES: usize = 13_000;
 const KEYS: usize = 50;
 
-/// Returns the log output of a member.
-fn log(test_env: &TestEnv, member: &Member) -> String {
-    fs::read_to_string(test_env.dir.join(format!("{}.log", member.name))).unwrap()
-}
-
 /// Waits until a member itself has the last value of every key.
 fn wait_for_last_values(member: &Member, value: impl Fn(usize) -> String) {
     wait::until("the member to catch up", START, || {
         for number in WRITES - KEYS..WRITES {
             let path = format!("/v2/keys/w/{}", number % KEYS);
-            let answer = member.get(&path).map_err(|error| error.to_string())?;
-            let node = answer.json().map_err(|error| error.to_string())?;
+            let node = member.json(&path).map_err(|error| error.to_string())?;
             if node["node"]["value"] != value(number) {
                 return Err(format!("{path} is old"));
             }
@@ -38,8 +30,7 @@ fn wait_for_last_values(member: &Member, value: impl Fn(usize) -> String) {
 fn lagging_member_catches_up_by_a_checkpoint() {
     const INSTALLED: &str = "a checkpoint of the leader installed";
     const SHORTENED: &str = "log shortened";
-    let test_env = super::test_env("catch-up");
-    let mut members = super::started(&test_env, &["a", "b", "c"]);
+    let mut members = super::three_members("catch-up");
     let leads = leader(&members, None);
     let away = (leads + 1) % 3;
     members[away].kill();
@@ -48,21 +39,17 @@ fn lagging_member_catches_up_by_a_checkpoint() {
     for number in 0..WRITES {
         members[leads].set(&format!("/w/{}", number % KEYS), &value(number)).unwrap();
     }
-    wait::until("the leader to shorten its log", START, || {
-        let text = log(&test_env, &members[leads]);
-        if text.contains(SHORTENED) { Ok(()) } else { Err(text) }
-    })
-    .unwrap();
-    assert!(!log(&test_env, &members[away]).contains(INSTALLED));
+    super::wait_for_log(&members[leads], SHORTENED, START);
+    assert!(!members[away].log().unwrap().contains(INSTALLED));
     members[away].start_healthy().unwrap();
     wait_for_last_values(&members[away], value);
-    let text = log(&test_env, &members[away]);
+    let text = members[away].log().unwrap();
     assert!(text.contains(INSTALLED), "{text}");
 
     members[away].kill();
     members[away].start_healthy().unwrap();
     wait_for_last_values(&members[away], value);
-    let again = log(&test_env, &members[away]).matches(INSTALLED).count();
+    let again = members[away].log().unwrap().matches(INSTALLED).count();
     assert_eq!(again, text.matches(INSTALLED).count(), "what it installed is on its disk");
     members[away].set("/through", "it").unwrap();
     assert_eq!(members[leads].value("/through").unwrap(), "it");

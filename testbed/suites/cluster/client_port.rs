@@ -5,7 +5,6 @@ use std::net::{SocketAddrV4, TcpStream};
 
 use testbed::etcd::{ANSWER, Member};
 use testbed::etcd_v3::{Client, run};
-use testbed::http::Request;
 use testbed::wait;
 
 fn etcdctl(endpoint: &str, words: &[&str]) -> String {
@@ -65,9 +64,8 @@ fn member_survives_a_closed_log_pipe() {
         member.within(&words)
     })
     .remove(0);
-    let level = Some(("application/json", "{\"Level\":\"DEBUG\"}"));
-    let request = Request { method: "PUT", path: "/config/local/log", body: level };
-    assert_eq!(member.ask(&request).unwrap().status, 204);
+    let answer = super::ask_json(&member, "PUT", "/config/local/log", r#"{"Level":"DEBUG"}"#);
+    assert_eq!(answer.status, 204);
     member.set("/k", "1").unwrap();
     assert_eq!(member.value("/k").unwrap(), "1");
 }
@@ -232,8 +230,7 @@ fn names_of_v2_users_and_roles_are_decoded() {
         ("/v2/auth/users/Build%20Robot", r#"{"user":"Build Robot","password":"pw"}"#),
         ("/v2/auth/roles/caf%C3%A9", r#"{"role":"café"}"#),
     ] {
-        let request = Request { method: "PUT", path, body: Some(("application/json", body)) };
-        assert_eq!(member.ask(&request).unwrap().status, 201, "{path}");
+        assert_eq!(super::ask_json(&member, "PUT", path, body).status, 201, "{path}");
         assert_eq!(member.get(path).unwrap().status, 200, "{path}");
     }
 }
@@ -245,10 +242,8 @@ fn learner_says_that_it_is_one() {
         super::started_with(&test_env, &["one"], |one| one.flag("strict-reconfig-check", "0"));
     let two = Member::new(&test_env, "two").unwrap();
     let add = format!(r#"{{"peerURLs":["http://{}"],"isLearner":true}}"#, two.peer);
-    let post = |member: &Member, path, body| {
-        let request = Request { method: "POST", path, body: Some(("application/json", body)) };
-        member.ask(&request).unwrap().json().unwrap()
-    };
+    let post =
+        |member: &Member, path, body| super::ask_json(member, "POST", path, body).json().unwrap();
     post(&one[0], "/v3/cluster/member/add", &add);
     let listed = format!("{},{}", one[0].listed(), two.listed());
     let mut two = two.flag("initial-cluster", listed).flag("initial-cluster-state", "existing");

@@ -9,7 +9,6 @@ use serde_json::{Value, json};
 use testbed::browser::Browser;
 use testbed::process::{Lifetime, Program, RunningProgram};
 use testbed::progress::say;
-use testbed::wait;
 
 const LIMIT: Duration = Duration::from_mins(1);
 /// Text that would change the page if it were taken for HTML.
@@ -58,16 +57,7 @@ fn corebox(nodes: &Nodes, words: &str) -> Program {
 /// Starts a command that prints its URL, and returns that too.
 fn serve(command: Program, log: &Path) -> (RunningProgram, String) {
     let program = command.start(Lifetime::Owned, log).unwrap();
-    (program, printed(log, "\n").trim().to_owned())
-}
-
-/// Returns the text of a file once it has `part`.
-fn printed(log: &Path, part: &str) -> String {
-    let read = || {
-        let text = fs::read_to_string(log).unwrap_or_default();
-        if text.contains(part) { Ok(text) } else { Err(text) }
-    };
-    wait::until(part, LIMIT, read).unwrap()
+    (program, crate::wait_for_file(log, "\n", LIMIT).trim().to_owned())
 }
 
 /// Returns the body of a response, with the status as its last word.
@@ -90,7 +80,7 @@ fn readers_show_a_deploy_and_no_secret() {
     site.set("/vulcand/certificates/shop.example", &record.to_string());
     site.deploy("shop", 1, &route("shop.example", 1)).run(LIMIT).unwrap();
     for part in ["runs version 1", "is issued", "has joined the store"] {
-        printed(&followed, part);
+        crate::wait_for_file(&followed, part, LIMIT);
     }
     let events = corebox(&site.nodes, "events --since 1h").run(LIMIT).unwrap();
     assert!(events.contains("service     shop deploys version 1, asked by release@"), "{events}");
@@ -98,11 +88,8 @@ fn readers_show_a_deploy_and_no_secret() {
 
     let (root, token) = site.url.split_once('#').unwrap();
     let (url, bearer) = (format!("{root}overview"), format!("Authorization: Bearer {token}"));
-    let overview = wait::until("the route", LIMIT, || {
-        let text = curl(&url, &["-H", &bearer]);
-        if text.contains(r#""target":"shop","healthy":1"#) { Ok(text) } else { Err(text) }
-    });
-    let overview = overview.unwrap();
+    let served = r#""target":"shop","healthy":1"#;
+    let overview = crate::wait_for_text(served, LIMIT, || curl(&url, &["-H", &bearer]));
     assert!(overview.contains("4000000000") && !overview.contains(SECRET), "{overview}");
     for (flags, status) in [
         (&[][..], " 401"),

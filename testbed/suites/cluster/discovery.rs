@@ -3,7 +3,6 @@
 use std::net::SocketAddrV4;
 
 use testbed::etcd::{ANSWER, Member, START, TestEnv};
-use testbed::http::{self, Request};
 use testbed::process::{Lifetime, Program, RunningProgram};
 use testbed::sandbox::Sandbox;
 use testbed::wait;
@@ -23,9 +22,8 @@ fn service(test_env: &TestEnv, flags: &[&str]) -> (RunningProgram, SocketAddrV4)
 
 /// Requests a discovery URL for a cluster of three.
 fn url_for_three(address: SocketAddrV4) -> String {
-    let request = Request { method: "GET", path: "/new?size=3", body: None };
     let url = wait::until("a discovery URL", START, || {
-        let answer = http::ask_local(address, &request, ANSWER).map_err(|e| e.to_string())?;
+        let answer = super::get_at(address, "/new?size=3").map_err(|e| e.to_string())?;
         if answer.status == 200 { Ok(answer.body) } else { Err(answer.body) }
     });
     url.unwrap().trim().to_owned()
@@ -70,9 +68,7 @@ fn only_known_clients_get_a_url_and_members_need_nothing_else() {
         let program = Program::new("curl").args(["-sS", "-w", " %{http_code}"]).args(words);
         program.arg(format!("http://{address}{path}")).run(ANSWER)
     };
-    let refused = wait::until("the service", START, || {
-        curl(&[], "/new?size=1").map_err(|error| error.to_string())
-    });
+    let refused = wait::until("the service", START, || curl(&[], "/new?size=1"));
     assert_eq!(refused.unwrap(), "show a certificate or a token that this port knows\n 401");
     let bearer = format!("Authorization: Bearer {TOKEN}");
     let made = curl(&["-H", &bearer], "/new?size=1").unwrap();
@@ -92,9 +88,7 @@ fn named_address_is_served_with_a_warning_unless_closed() {
     let log = test_env.dir.join("discovery.log");
     let mut running = discovery().start(Lifetime::Owned, &log).unwrap();
     let message = test_env.dir.join("run/motd.d/60-discovery-0.0.0.0:8087");
-    let warning = wait::until("the login message", START, || {
-        std::fs::read_to_string(&message).map_err(|error| error.to_string())
-    });
+    let warning = wait::until("the login message", START, || std::fs::read_to_string(&message));
     assert!(warning.unwrap().contains("discovery serves anybody at 0.0.0.0:8087"));
     let ask = "ip link set lo up && curl -sSf --noproxy '*' http://127.0.0.1:8087/new";
     let inside = Program::line("nsenter --user --net --preserve-credentials -t");

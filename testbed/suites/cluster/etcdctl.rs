@@ -77,12 +77,8 @@ fn watch_continues_at_another_member() {
     // The client asks the first endpoint first.
     members[0].kill();
     let rest = [&members[1], &members[2]];
-    wait::until("a put to be done", Duration::from_secs(30), || {
-        let outcome = etcdctl(&rest, &["put", "w/b", "2"]).finish(ANSWER);
-        let outcome = outcome.map_err(|error| error.to_string())?;
-        if outcome.status.success() { Ok(()) } else { Err(outcome.stderr) }
-    })
-    .unwrap();
+    let put = || etcdctl(&rest, &["put", "w/b", "2"]).run(ANSWER);
+    wait::until("a put to be done", Duration::from_secs(30), put).unwrap();
     let every: Vec<&Member> = members.iter().collect();
     wait::until("a read that begins at the one that is away", START, || {
         let outcome = etcdctl(&every, &["get", "w/b", "--print-value-only"]).finish(ANSWER);

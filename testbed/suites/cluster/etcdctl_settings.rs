@@ -107,11 +107,7 @@ fn encrypted(test_env: &TestEnv, name: &str, needs_certificates: bool) -> Member
     let health = crate::own_etcdctl("3")
         .args(["--endpoints", &url, "--cacert", &file("ca.pem"), "put", "owner", name])
         .args(["--cert", &file("root.pem"), "--key", &file("root-key.pem")]);
-    wait::until("the member to take a write", START, || {
-        let outcome = health.finish(ANSWER).map_err(|error| error.to_string())?;
-        if outcome.status.success() { Ok(()) } else { Err(outcome.stderr) }
-    })
-    .unwrap();
+    wait::until("the member to take a write", START, || health.clone().run(ANSWER)).unwrap();
     member
 }
 

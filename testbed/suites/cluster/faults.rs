@@ -8,8 +8,8 @@ use testbed::etcd::{ANSWER, Member};
 use testbed::etcd_v3::{self, Client, put};
 use testbed::faults::bad;
 use testbed::faults::held::{self, HeldConnections};
+use testbed::proc;
 use testbed::progress::say;
-use testbed::{proc, wait};
 
 use super::v3::until;
 
@@ -162,12 +162,7 @@ fn member_reserves_descriptors_for_itself() {
         let client = Client::new(member.client);
         client.put("before", "1").await.unwrap();
         let idle = held::idle(member.client, 2 * DESCRIPTORS).await.unwrap();
-        wait::until("the member to log that its limit is reached", ANSWER, || {
-            let text = member.log().unwrap();
-            let full = text.contains("connection limit reached");
-            if full { Ok(()) } else { Err(text) }
-        })
-        .unwrap();
+        super::wait_for_log(&member, "connection limit reached", ANSWER);
         // More than one segment of the log: the next segment needs a descriptor.
         for key in b'a'..=b'h' {
             client.put_with(large(key, 1 << 20)).await.unwrap();

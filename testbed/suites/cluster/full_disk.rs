@@ -45,11 +45,7 @@ fn member_waits_for_space_and_loses_no_write() {
     let acknowledged =
         (0..100).take_while(|number| member.set(&format!("/w/{number}"), &value).is_ok()).count();
     assert!((10..60).contains(&acknowledged), "{acknowledged} writes");
-    let waits = |member: &Member| {
-        let log = member.log().unwrap();
-        if log.contains("is full: waiting for 80 MiB") { Ok(log) } else { Err(log) }
-    };
-    let log = wait::until("the member to wait", START, || waits(&member)).unwrap();
+    let log = super::wait_for_log(&member, "is full: waiting for 80 MiB", START);
     assert!(log.contains("member/wal") && log.contains("No space left on device"), "{log}");
     assert!(!log.contains("LogId"), "the message has no types of openraft: {log}");
     member.get("/version").unwrap_err();

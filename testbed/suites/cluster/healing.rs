@@ -10,6 +10,7 @@ use testbed::wait;
 use testbed::writer::Writer;
 
 use super::membership::{listed, wait_until_voter};
+use super::wait_for_log;
 
 fn healing(member: Member) -> Member {
     member.flag("self-healing", "true").flag("replace-member-after", "3s")
@@ -27,14 +28,6 @@ fn reinstall(member: &mut Member) {
     member.kill();
     fs::remove_dir_all(&member.data).unwrap();
     member.start().unwrap();
-}
-
-fn logs(member: &Member, words: &str) {
-    wait::until(words, START, || {
-        let log = member.log().unwrap();
-        if log.contains(words) { Ok(()) } else { Err(log) }
-    })
-    .unwrap();
 }
 
 /// Waits until exactly these are the members, and each votes and has the first write.
@@ -84,7 +77,7 @@ fn members_return_after_a_reinstall_a_move_and_a_replacement() {
     members[0].kill();
     are_members(&[&members[1], &members[2], &spare]);
     members[0].start_healthy().unwrap();
-    logs(&members[0], "spare: forwards its clients");
+    wait_for_log(&members[0], "spare: forwards its clients", START);
     assert!(members[0].data.join("former-1/member/identity").exists());
     writer.stop().check(&spare).unwrap();
 }
@@ -145,9 +138,13 @@ fn wiped_majority_waits_for_the_survivor_and_its_recovery() {
     assert!(said.contains("has a quorum"), "{said}");
     members.iter_mut().for_each(Member::kill);
     members[1..].iter_mut().for_each(reinstall);
-    logs(&members[1], &format!("waiting for http://{}: a new cluster needs all", members[0].peer));
+    wait_for_log(
+        &members[1],
+        &format!("waiting for http://{}: a new cluster needs all", members[0].peer),
+        START,
+    );
     members[0].start().unwrap();
-    logs(&members[1], "has no quorum; if its members are lost for good");
+    wait_for_log(&members[1], "has no quorum; if its members are lost for good", START);
     for (at, flag, why) in [(0, "", "must be off"), (1, "--yes", "has no data")] {
         let said = operator.refused(&recover(&members[at], flag)).unwrap();
         assert!(said.contains(why), "{said}");
@@ -155,7 +152,7 @@ fn wiped_majority_waits_for_the_survivor_and_its_recovery() {
     members[2].kill();
     operator.run(&recover(&members[0], "--yes")).unwrap();
     // From here on there is no quorum without the new member.
-    logs(&members[0], "is a voter now");
+    wait_for_log(&members[0], "is a voter now", START);
     members[1].kill();
     members[1].start_healthy().unwrap();
     members[2].start().unwrap();
@@ -177,7 +174,7 @@ fn unlisted_survivor_keeps_empty_machines_from_founding() {
     let waits = format!("the cluster at http://{} has no quorum", spare.peer);
     for member in &mut members {
         reinstall(member);
-        logs(member, &waits);
+        wait_for_log(member, &waits, START);
     }
     assert!(members.iter().all(|member| !member.data.join("member/identity").exists()));
 }
@@ -280,5 +277,5 @@ fn old_members_join_a_cluster_from_a_backup() {
         member.start().unwrap();
     }
     are_members(&Vec::from_iter(&members));
-    logs(&members[1], "data moved aside: the cluster was recovered");
+    wait_for_log(&members[1], "data moved aside: the cluster was recovered", START);
 }

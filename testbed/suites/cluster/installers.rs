@@ -96,15 +96,9 @@ fn members_start_with_the_settings_of_installers() {
         let log = test_env.dir.join(format!("{installer}.log"));
         let program = program.args(flags.iter().map(|flag| format!("--{flag}")));
         let _running = program.start(Lifetime::Owned, &log).unwrap();
-        wait::until(installer, START, || {
-            let log = fs::read_to_string(&log).unwrap_or_default();
-            if log.contains("ready to serve client requests") { Ok(()) } else { Err(log) }
-        })
-        .unwrap();
+        super::wait_for_file(&log, "ready to serve client requests", START);
         for path in ["/livez", "/readyz", "/health?exclude=NOSPACE&serializable=true"] {
-            let answer =
-                http::ask_local(ports[0], &Request { method: "GET", path, body: None }, ANSWER);
-            assert_eq!(answer.unwrap().status, 200, "{installer}: {path}");
+            assert_eq!(super::get_at(ports[0], path).unwrap().status, 200, "{installer}: {path}");
         }
     }
 }
@@ -232,18 +226,11 @@ fn watch_with_a_signed_token_outlives_other_changes_of_roles() {
     }
     let log = test_env.dir.join("watch.log");
     let _watch = etcdctl("watch k --rev=1").start(Lifetime::Owned, &log).unwrap();
-    let sees = |value: &str| {
-        wait::until(value, ANSWER, || {
-            let seen = fs::read_to_string(&log).unwrap_or_default();
-            if seen.contains(value) { Ok(()) } else { Err(seen) }
-        })
-        .unwrap();
-    };
-    sees("first");
+    super::wait_for_file(&log, "first", ANSWER);
     for words in ["role add other", "put k second"] {
         etcdctl(words).run(ANSWER).unwrap();
     }
-    sees("second");
+    super::wait_for_file(&log, "second", ANSWER);
 }
 
 #[test]

@@ -5,7 +5,6 @@ use std::net::SocketAddrV4;
 use std::path::{Path, PathBuf};
 
 use testbed::etcd::ANSWER;
-use testbed::http::Request;
 use testbed::process::{Lifetime, Program, RunningProgram};
 use testbed::wait;
 
@@ -84,10 +83,7 @@ fn stock_and_own_clients_share_locks_and_elections() {
             clients.wait_for_keys("boss/", 0);
         }
     }
-    let answer = |path: &str, body: &str| {
-        let body = Some(("application/json", body));
-        member.ask(&Request { method: "POST", path, body }).unwrap()
-    };
+    let answer = |path: &str, body: &str| super::ask_json(&member, "POST", path, body);
     let locked = answer("/v3/lock/lock", r#"{"name":"ZG9vcg=="}"#);
     let key = locked.json().unwrap()["key"].to_string();
     assert_eq!(answer("/v3/lock/unlock", &format!("{{\"key\":{key}}}")).status, 200);

@@ -13,13 +13,6 @@ use testbed::writer::Writer;
 
 use super::members::leader;
 
-const JSON: &str = "application/json";
-
-fn ask(member: &Member, method: &str, path: &str, body: Option<&str>) -> HttpResponse {
-    let body = body.map(|body| (JSON, body));
-    member.ask(&Request { method, path, body }).unwrap()
-}
-
 /// Returns the member list of one member.
 pub(super) fn listed(member: &Member) -> Vec<Value> {
     member.json("/v2/members").unwrap()["members"].as_array().unwrap().clone()
@@ -30,9 +23,14 @@ fn id_of(member: &Member, name: &str) -> String {
     found.unwrap()["id"].as_str().unwrap().to_owned()
 }
 
+fn delete(through: &Member, id: &str) -> HttpResponse {
+    let path = format!("/v2/members/{id}");
+    through.ask(&Request { method: "DELETE", path: &path, body: None }).unwrap()
+}
+
 /// Removes a member through another one.
 fn remove(through: &Member, id: &str) {
-    let answer = ask(through, "DELETE", &format!("/v2/members/{id}"), None);
+    let answer = delete(through, id);
     assert_eq!(answer.status, 204, "{}", answer.body);
 }
 
@@ -41,7 +39,7 @@ fn add(running: &[Member], joins: Member) -> Member {
     let wanted = json!({ "peerURLs": [format!("http://{}", joins.peer)] }).to_string();
     // Right after a change a member may not have answered its leader yet.
     wait::until("the member to be added", START, || {
-        let answer = ask(&running[0], "POST", "/v2/members", Some(&wanted));
+        let answer = super::ask_json(&running[0], "POST", "/v2/members", &wanted);
         if answer.status == 201 { Ok(()) } else { Err(answer.body) }
     })
     .unwrap();
@@ -111,7 +109,7 @@ fn uncommitted_change_is_no_reason_for_a_refusal() {
     let mut members = super::started_with(&super::test_env("uncommitted"), &["a", "b"], unchecked);
     let leads = members.remove(leader(&members, None));
     let wanted = json!({ "peerURLs": ["http://127.0.0.1:1"] }).to_string();
-    let add = || ask(&leads, "POST", "/v2/members", Some(&wanted)).status;
+    let add = || super::ask_json(&leads, "POST", "/v2/members", &wanted).status;
     members[0].kill();
     assert_eq!([add(), add()], [500, 500]);
     members[0].start_healthy().unwrap();
@@ -133,7 +131,7 @@ fn removed_member_exits_with_an_error() {
     assert!(text.contains("this member was removed from the cluster"), "{text}");
     members[2].start().unwrap();
     members[2].ended(START).unwrap();
-    let again = ask(&members[0], "DELETE", &format!("/v2/members/{id}"), None);
+    let again = delete(&members[0], &id);
     assert_eq!(again.status, 410, "{}", again.body);
     members[0].set("/rest", "1").unwrap();
     assert_eq!(listed(&members[1]).len(), 2);

@@ -169,9 +169,7 @@ fn log_level_changes_at_run_time() {
     let member = super::one_member("level");
     let set = |level: &str| {
         let body = format!("{{\"Level\":\"{level}\"}}");
-        let body = Some(("application/json", body.as_str()));
-        let request = Request { method: "PUT", path: "/config/local/log", body };
-        assert_eq!(member.ask(&request).unwrap().status, 204);
+        assert_eq!(super::ask_json(&member, "PUT", "/config/local/log", &body).status, 204);
     };
     let noise = || {
         let mut stream = TcpStream::connect(member.client).unwrap();
@@ -181,12 +179,10 @@ fn log_level_changes_at_run_time() {
     noise();
     assert!(!member.log().unwrap().contains("connection failed"));
     set("DEBUG");
-    wait::until("a debug line", ANSWER, || {
+    super::wait_for_text("connection failed", ANSWER, || {
         noise();
-        let output = member.log().unwrap();
-        if output.contains("connection failed") { Ok(()) } else { Err(output) }
-    })
-    .unwrap();
+        member.log().unwrap()
+    });
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::net::SocketAddrV4;
 
 use serde_json::{Value, json};
 use testbed::etcd::{ANSWER, Member, START, TestEnv};
-use testbed::http::{self, HttpResponse, Request};
+use testbed::http::{self, HttpResponse};
 use testbed::process::Outcome;
 use testbed::wait;
 
@@ -100,8 +100,7 @@ fn read_only_proxy_refuses_writes() {
         .flag("listen-metrics-urls", format!("http://{metrics}"));
     proxy.start_healthy().unwrap();
     for (path, status) in [("/health", 200), ("/metrics", 200), ("/v2/keys/k", 404)] {
-        let request = Request { method: "GET", path, body: None };
-        assert_eq!(http::ask_local(metrics, &request, ANSWER).unwrap().status, status, "{path}");
+        assert_eq!(super::get_at(metrics, path).unwrap().status, status, "{path}");
     }
     assert_eq!(output_of(proxy.client, "2", &["get", "/k"]), "1\n");
     let refused = proxy.put("/k", "value=2").unwrap();

@@ -72,12 +72,8 @@ impl Site {
     }
 
     fn wait_until_healthy(&self) {
-        wait::until("the cluster to be healthy", SOON, || {
-            let health = self.etcdctl(Some("root"), &["endpoint", "health"]).finish(ANSWER);
-            let health = health.map_err(|error| error.to_string())?;
-            if health.status.success() { Ok(()) } else { Err(health.stderr) }
-        })
-        .unwrap();
+        let health = || self.etcdctl(Some("root"), &["endpoint", "health"]).run(ANSWER);
+        wait::until("the cluster to be healthy", SOON, health).unwrap();
     }
 
     /// Restarts a member, so that it makes new connections to the others, and they to it.
@@ -213,11 +209,7 @@ fn member_must_connect_from_an_address_in_its_certificate() {
     wait::until("the member to serve its peers", SOON, || is_served(&member, "one")).unwrap();
     is_served(&member, "far").unwrap_err();
     let cause = "it is for 192.0.2.1, but the member connects from 127.";
-    wait::until("the cause in the log", SOON, || {
-        let log = member.log().map_err(|error| error.to_string())?;
-        if log.contains(cause) { Ok(()) } else { Err(log) }
-    })
-    .unwrap();
+    super::wait_for_log(&member, cause, SOON);
     member.stop().unwrap();
     let mut member = member.flag("experimental-peer-skip-client-san-verification", "true");
     member.start().unwrap();

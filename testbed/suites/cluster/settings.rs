@@ -2,8 +2,7 @@
 
 use std::fs;
 
-use testbed::etcd::{ANSWER, Member, START};
-use testbed::http::Request;
+use testbed::etcd::{Member, START};
 use testbed::process::Program;
 use testbed::wait;
 
@@ -112,8 +111,7 @@ fn requests_for_unlisted_hosts_are_refused() {
     let mut member = super::unstarted(&test_env, "one").flag("host-whitelist", "elsewhere");
     let host = member.client.ip().to_string();
     member.start().unwrap();
-    let get = || member.ask(&Request { method: "GET", path: "/v2/keys", body: None });
-    let answer = wait::until("an answer", START, || get().map_err(|e| e.to_string()));
+    let answer = wait::until("an answer", START, || member.get("/v2/keys"));
     // The HTTP client of this suite sends `Host: lab`.
     assert_eq!(answer.unwrap().status, 421, "{host}");
     member.kill();
@@ -130,10 +128,7 @@ fn metrics_are_served_at_their_own_address() {
     let mut member =
         super::unstarted(&test_env, "one").flag("listen-metrics-urls", format!("http://{address}"));
     member.start_healthy().unwrap();
-    let get = |path| {
-        let request = Request { method: "GET", path, body: None };
-        testbed::http::ask_local(address, &request, ANSWER).unwrap()
-    };
+    let get = |path| super::get_at(address, path).unwrap();
     assert!(get("/metrics").body.contains("\netcd_server_has_leader 1\n"));
     assert_eq!((get("/health").status, get("/v2/keys").status), (200, 404));
 }

@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use serde_json::{Value, json};
 use testbed::etcd::{ANSWER, Member};
 use testbed::etcd_v3::{Client, run};
-use testbed::http::{HttpResponse, Request};
+use testbed::http::HttpResponse;
 
 use super::golden::{Exchange, exchanges};
 
@@ -32,8 +32,7 @@ const VOLATILE: &[&str] = &[
 const NOT_RECORDED: &[&str] = &["dbSizeQuota", "storageVersion", "downgradeInfo", "error"];
 
 fn post(member: &Member, path: &str, body: &str) -> HttpResponse {
-    let body = Some(("application/json", body));
-    member.ask(&Request { method: "POST", path, body }).unwrap()
+    super::ask_json(member, "POST", path, body)
 }
 
 /// Removes the parts of an answer that differ between clusters.

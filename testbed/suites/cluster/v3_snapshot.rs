@@ -2,7 +2,6 @@
 
 use testbed::etcd::{Member, START, TestEnv};
 use testbed::process::Program;
-use testbed::wait;
 
 fn etcdctl(member: &Member, words: &[&str]) -> String {
     super::etcdctl::etcdctl(&[member], words).run(START).unwrap()
@@ -163,11 +162,7 @@ fn restored_cluster_refuses_old_data_and_fills_an_empty_member() {
     // The member with the old data stops none of the others, even if it is there first.
     members[2].start().unwrap();
     members[0].start().unwrap();
-    wait::until("the refusal", START, || {
-        let log = members[0].log().unwrap();
-        if log.contains("belongs to cluster") { Ok(()) } else { Err(log) }
-    })
-    .unwrap();
+    super::wait_for_log(&members[0], "belongs to cluster", START);
     members[1].start_healthy().unwrap();
     assert_eq!(as_root(&members[0], &["get", "k"]), "k\nsaved\n");
     members[2].ended(START).unwrap();

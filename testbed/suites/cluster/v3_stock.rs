@@ -149,13 +149,9 @@ fn client_survives_the_loss_of_any_member() {
     for gone in 0..3 {
         members[gone].kill();
         let every: Vec<&Member> = members.iter().collect();
-        let put = etcdctl(&every, &["put", "k", &gone.to_string()]);
+        let put = || etcdctl(&every, &["put", "k", &gone.to_string()]).run(ANSWER);
         // An attempt during an election, or at the absent member, fails with an error.
-        let done = wait::until("a put to be done", Duration::from_secs(30), || {
-            put.finish(ANSWER).map_err(|error| error.to_string()).and_then(|outcome| {
-                if outcome.status.success() { Ok(outcome.stdout) } else { Err(outcome.stderr) }
-            })
-        });
+        let done = wait::until("a put to be done", Duration::from_secs(30), put);
         assert_eq!(done.unwrap(), "OK\n");
         members[gone].start_healthy().unwrap();
     }
