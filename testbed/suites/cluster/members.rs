@@ -172,8 +172,7 @@ fn keys_client(member: &Member) -> KeysClient {
 fn real_store_keeps_the_keys_contract() {
     let member = super::one_member("contract");
     let client = keys_client(&member);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(contract(&client, "/contract"));
+    testbed::etcd_v3::run(contract(&client, "/contract")).unwrap();
 }
 
 #[test]
@@ -198,13 +197,13 @@ fn watch_gets_changes_in_a_batch_and_no_renewals() {
 fn v3_keys_keep_the_contract_without_directories() {
     let member = super::one_member("contract-v3");
     let endpoint = format!("http://{}", member.client).parse().unwrap();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async {
+    testbed::etcd_v3::run(async {
         let net = Arc::new(TokioNet::default());
         let client = v3::Client::new(net, Tasks::default(), v3::Settings::of(vec![endpoint]));
         let keys = KeysV3::new(client, member.client.to_string());
         without_directories(&keys, "/contract").await;
-    });
+    })
+    .unwrap();
 }
 
 #[test]

@@ -5,9 +5,11 @@
 use std::time::Duration;
 
 use testbed::etcd::Member;
-use testbed::etcd_v3::{self, Client};
+use testbed::etcd_v3;
 use testbed::trace::report::RequestKind;
 use testbed::trace::{self, Plan, Report, ToleratedFaults};
+
+use super::v3::{clients, leader_position};
 
 const NAMES: &[&str] = &["a", "b", "c"];
 
@@ -44,16 +46,7 @@ fn timed_apiserver_requests_keep_every_guarantee() {
 #[test]
 fn timed_no_event_is_lost_when_the_leader_is_killed() {
     let mut members = super::started_quick(&super::test_env("trace-kill"), NAMES);
-    let leads = etcd_v3::run(async {
-        let clients: Vec<_> = members.iter().map(|member| Client::new(member.client)).collect();
-        let leads = super::v3::leader(&clients.iter().collect::<Vec<_>>()).await;
-        let mut ids = Vec::new();
-        for client in &clients {
-            ids.push(super::v3::id(client).await);
-        }
-        ids.iter().position(|id| *id == leads).unwrap()
-    })
-    .unwrap();
+    let leads = etcd_v3::run(async { leader_position(&clients(&members)).await }).unwrap();
     // An apiserver keeps minutes of history; here it must only outlast an election.
     let compact_every = Duration::from_secs(4);
     let time = Duration::from_secs(8);

@@ -39,12 +39,12 @@ pub(super) async fn until<T, W: Future<Output = Result<T, String>>>(
 }
 
 /// Waits until all members agree on a leader; returns its id.
-pub(super) async fn leader(clients: &[&Client]) -> u64 {
+pub(super) async fn leader(clients: &[Client]) -> u64 {
     leader_after(clients, 0).await
 }
 
 /// Waits until all members agree on a leader other than `before`; returns its id.
-async fn leader_after(clients: &[&Client], before: u64) -> u64 {
+async fn leader_after(clients: &[Client], before: u64) -> u64 {
     until("the members to agree on a leader", || async {
         let mut leaders = Vec::new();
         for client in clients {
@@ -58,9 +58,32 @@ async fn leader_after(clients: &[&Client], before: u64) -> u64 {
     .await
 }
 
+/// Waits until all members agree on a leader; returns its position.
+pub(super) async fn leader_position(clients: &[Client]) -> usize {
+    let leads = leader(clients).await;
+    let mut ids = Vec::new();
+    for client in clients {
+        ids.push(id(client).await);
+    }
+    ids.iter().position(|id| *id == leads).unwrap()
+}
+
+pub(super) async fn status(client: &Client) -> pb::StatusResponse {
+    client.maintenance.clone().status(pb::StatusRequest {}).await.unwrap().into_inner()
+}
+
 pub(super) async fn id(client: &Client) -> u64 {
-    let status = client.maintenance.clone().status(pb::StatusRequest {}).await.unwrap();
-    status.into_inner().header.unwrap().member_id
+    status(client).await.header.unwrap().member_id
+}
+
+async fn grant(client: &Client, ttl: i64, id: i64) -> pb::LeaseGrantResponse {
+    client.lease.clone().lease_grant(pb::LeaseGrantRequest { ttl, id }).await.unwrap().into_inner()
+}
+
+/// Returns the remaining time and the keys of a lease.
+async fn time_to_live(client: &Client, id: i64) -> pb::LeaseTimeToLiveResponse {
+    let request = pb::LeaseTimeToLiveRequest { id, keys: true };
+    client.lease.clone().lease_time_to_live(request).await.unwrap().into_inner()
 }
 
 async fn hash(client: &Client) -> (u32, i64) {
@@ -109,16 +132,10 @@ fn watch_and_lease_survive_the_death_of_the_leader() {
     let mut members = super::three_members("v3-kill");
     run(async {
         let clients = clients(&members);
-        let leads = leader(&clients.iter().collect::<Vec<_>>()).await;
-        let mut ids = Vec::new();
-        for client in &clients {
-            ids.push(id(client).await);
-        }
-        let gone = ids.iter().position(|id| *id == leads).unwrap();
-        let rest: Vec<&Client> =
-            clients.iter().enumerate().filter(|(at, _)| *at != gone).map(|(_, one)| one).collect();
-        let grant = pb::LeaseGrantRequest { ttl: 5, id: 77 };
-        let granted = rest[0].lease.clone().lease_grant(grant).await.unwrap().into_inner();
+        let gone = leader_position(&clients).await;
+        let mut rest = clients.clone();
+        let leads = id(&rest.remove(gone)).await;
+        let granted = grant(&rest[0], 5, 77).await;
         assert_eq!((granted.id, granted.ttl), (77, 5));
         let key = pb::PutRequest { key: "k/leased".into(), lease: 77, ..put() };
         rest[1].put_with(key).await.unwrap();
@@ -135,23 +152,17 @@ fn watch_and_lease_survive_the_death_of_the_leader() {
         let events = stream.events(21).await.unwrap();
         let revisions: Vec<i64> = events.iter().map(|(_, _, revision)| *revision).collect();
         assert_eq!(revisions, (2..23).collect::<Vec<_>>());
-        let mut requests = Vec::new();
-        for _ in 0..3 {
-            requests.push(pb::LeaseKeepAliveRequest { id: 77 });
-        }
-        let alive = rest[0].lease.clone();
-        let kept = alive.clone().lease_keep_alive(futures_util::stream::iter(requests)).await;
+        let requests = futures_util::stream::iter([pb::LeaseKeepAliveRequest { id: 77 }; 3]);
+        let kept = rest[0].lease.clone().lease_keep_alive(requests).await;
         let mut kept = kept.unwrap().into_inner();
         for _ in 0..3 {
             assert_eq!(kept.message().await.unwrap().map(|kept| kept.ttl), Some(5));
         }
         // Nobody renews the lease any more: its key is deleted, and the watch reports that.
         assert_eq!(stream.events(1).await.unwrap(), [(false, "k/leased".to_owned(), 23)]);
-        let ask = pb::LeaseTimeToLiveRequest { id: 77, keys: true };
-        let left = alive.clone().lease_time_to_live(ask).await.unwrap().into_inner();
-        assert_eq!(left.ttl, -1);
+        assert_eq!(time_to_live(&rest[0], 77).await.ttl, -1);
         let none = pb::LeaseLeasesRequest {};
-        assert_eq!(alive.clone().lease_leases(none).await.unwrap().into_inner().leases, []);
+        assert_eq!(rest[0].lease.clone().lease_leases(none).await.unwrap().into_inner().leases, []);
     })
     .unwrap();
 }
@@ -162,17 +173,13 @@ fn any_member_renews_a_lease() {
     let members = super::three_members("v3-renewed");
     run(async {
         let clients = clients(&members);
-        let grant = pb::LeaseGrantRequest { ttl: 1, id: 0 };
-        let granted = clients[0].lease.clone().lease_grant(grant).await.unwrap().into_inner();
+        let granted = grant(&clients[0], 1, 0).await;
         assert_eq!(granted.ttl, 2, "one and a half election timeouts");
 
-        let grant = pb::LeaseGrantRequest { ttl: TTL, id: 0 };
-        let granted = clients[0].lease.clone().lease_grant(grant).await.unwrap().into_inner();
+        let granted = grant(&clients[0], TTL, 0).await;
         let key = pb::PutRequest { key: "leased".into(), lease: granted.id, ..put() };
         clients[0].put_with(key).await.unwrap();
-        let ask = pb::LeaseTimeToLiveRequest { id: granted.id, keys: true };
-        let left =
-            async || clients[1].lease.clone().lease_time_to_live(ask).await.unwrap().into_inner();
+        let left = async || time_to_live(&clients[1], granted.id).await;
 
         for client in &clients {
             until("the lease to age", || async {
@@ -214,15 +221,13 @@ fn keys_leases_and_history_survive_a_restart() {
         let gone = pb::RangeRequest { revision: 4, ..all("k") };
         let gone = client.kv.clone().range(gone).await.unwrap_err();
         assert_eq!(gone.code(), Code::OutOfRange);
-        let ask = pb::LeaseTimeToLiveRequest { id: 7, keys: true };
-        let left = client.lease.clone().lease_time_to_live(ask).await.unwrap().into_inner();
+        let left = time_to_live(&client, 7).await;
         assert_eq!((left.granted_ttl, left.keys), (600, vec![b"k".to_vec()]));
         hash(&client).await
     };
     let before = run(async {
         let client = Client::new(member.client);
-        let grant = pb::LeaseGrantRequest { ttl: 600, id: 7 };
-        client.lease.clone().lease_grant(grant).await.unwrap();
+        grant(&client, 600, 7).await;
         for number in 0..10 {
             let value = number.to_string().into_bytes();
             let request = pb::PutRequest { key: "k".into(), value, lease: 7, ..put() };
@@ -247,8 +252,7 @@ fn member_restores_all_keys_from_a_checkpoint() {
     let saved = || std::fs::read_dir(&folder).map_or(0, Iterator::count);
     let before = run(async {
         let client = Client::new(member.client);
-        let grant = pb::LeaseGrantRequest { ttl: 600, id: 7 };
-        client.lease.clone().lease_grant(grant).await.unwrap();
+        grant(&client, 600, 7).await;
         let request = pb::PutRequest { key: "leased".into(), lease: 7, ..put() };
         client.put_with(request).await.unwrap();
         let large = "x".repeat(1 << 20);
@@ -269,8 +273,7 @@ fn member_restores_all_keys_from_a_checkpoint() {
         let client = Client::new(member.client);
         assert_eq!(hash(&client).await, before);
         assert_eq!(client.get("last").await.unwrap(), "1");
-        let ask = pb::LeaseTimeToLiveRequest { id: 7, keys: true };
-        let left = client.lease.clone().lease_time_to_live(ask).await.unwrap().into_inner();
+        let left = time_to_live(&client, 7).await;
         assert_eq!(left.keys, [b"leased".to_vec()]);
     })
     .unwrap();
@@ -328,8 +331,7 @@ fn leadership_is_moved_and_both_apis_answer_on_one_port() {
     let members = super::three_members("v3-move");
     run(async {
         let clients = clients(&members);
-        let every: Vec<&Client> = clients.iter().collect();
-        let leads = leader(&every).await;
+        let leads = leader(&clients).await;
         for client in &clients {
             let own = id(client).await;
             let target = pb::MoveLeaderRequest { target_id: own };
@@ -351,7 +353,7 @@ fn leadership_is_moved_and_both_apis_answer_on_one_port() {
         let target_id = id(to.unwrap()).await;
         let moved = pb::MoveLeaderRequest { target_id };
         from.unwrap().maintenance.clone().move_leader(moved).await.unwrap();
-        assert_eq!(leader_after(&every, leads).await, target_id);
+        assert_eq!(leader_after(&clients, leads).await, target_id);
         let list = pb::MemberListRequest { linearizable: true };
         let list = clients[0].cluster.clone().member_list(list).await.unwrap().into_inner();
         let mut names: Vec<_> = list.members.into_iter().map(|member| member.name).collect();

@@ -171,7 +171,7 @@ fn bad_leadership_transfers_are_refused() {
     let members = super::three_members("v3-bad-move");
     run(async {
         let clients = super::v3::clients(&members);
-        let leads = super::v3::leader(&clients.iter().collect::<Vec<_>>()).await;
+        let leads = super::v3::leader(&clients).await;
         for client in &clients {
             let own = super::v3::id(client).await;
             let (text, target_id) =

@@ -7,7 +7,7 @@ use testbed::etcd::Member;
 use testbed::etcd_v3::{Client, end_of, put, run};
 use tonic::{Code, Status};
 
-use super::v3::{all, clients, id, until};
+use super::v3::{all, clients, id, status, until};
 use super::v3_refusals::refused;
 
 const NAMES: &[&str] = &["a", "b", "c"];
@@ -31,10 +31,6 @@ async fn alarm(
 
 async fn list(client: &Client) -> Vec<pb::AlarmMember> {
     alarm(client, AlarmAction::Get, pb::AlarmType::None, 0).await
-}
-
-async fn status(client: &Client) -> pb::StatusResponse {
-    client.maintenance.clone().status(pb::StatusRequest {}).await.unwrap().into_inner()
 }
 
 /// Starts a cluster in which some members have a quota.
