@@ -12,7 +12,8 @@ const RECORDING: &str = include_str!("../../golden/etcd-v2.txt");
 pub(super) const RECORDED_PORTS: (u16, u16) = (12379, 12380);
 /// Id of the recorded member, which follows from its URL.
 const RECORDED_MEMBER: &str = "ddd67b312462fd7b";
-const RECORDED_CLUSTER: &str = "a7ef944b95711739";
+/// Id of the recorded cluster, which follows from its URL.
+pub(super) const RECORDED_CLUSTER: &str = "a7ef944b95711739";
 
 /// Users of the recording, and the headers that prove them.
 const LOGINS: &[(&str, &str)] = &[("root:x", "Basic cm9vdDp4"), ("bob:b", "Basic Ym9iOmI=")];
@@ -25,34 +26,43 @@ const SKIPPED: &[&str] = &[
 ];
 
 /// An answer that differs from the recording on purpose.
-struct Difference {
-    command: &'static str,
-    reason: &'static str,
-    status: u16,
-    body: &'static str,
+pub(super) struct Difference {
+    pub(super) request: &'static str,
+    pub(super) reason: &'static str,
+    pub(super) status: u16,
+    pub(super) body: &'static str,
+}
+
+impl Difference {
+    /// Checks that the request was recorded, and with another status or body.
+    pub(super) fn check(&self, recorded: Option<(u16, &str)>) {
+        let Self { request, reason, status, body } = *self;
+        let recorded = recorded.unwrap_or_else(|| panic!("{request} is not recorded"));
+        assert_ne!(recorded, (status, body), "{request}: {reason}");
+    }
 }
 
 const DIFFERENCES: &[Difference] = &[
     Difference {
-        command: "/v2/keys/a/b -u bob:b",
+        request: "/v2/keys/a/b -u bob:b",
         reason: "users and roles are not keys, so their changes do not raise the index",
         status: 404,
         body: "{\"errorCode\":100,\"message\":\"Key not found\",\"cause\":\"/a\",\"index\":1114}\n",
     },
     Difference {
-        command: "/version",
+        request: "/version",
         reason: "the version is that of the behaviour that clients can expect",
         status: 200,
         body: r#"{"etcdserver":"3.5.30","etcdcluster":"3.5.0"}"#,
     },
     Difference {
-        command: "/health",
+        request: "/health",
         reason: "it has a reason, as in 3.5",
         status: 200,
         body: r#"{"health":"true","reason":""}"#,
     },
     Difference {
-        command: "/v2/keys -XGET",
+        request: "/v2/keys -XGET",
         reason: "a listing is always sorted; etcd's order is random",
         status: 200,
         body: "{\"action\":\"get\",\"node\":{\"dir\":true,\"nodes\":[\
@@ -129,8 +139,8 @@ pub(super) fn without_expiration(body: &str) -> String {
     text
 }
 
-/// Makes a member at the recorded address, or at another one if that is taken.
-pub(super) fn recorded_member(test_env: &testbed::etcd::TestEnv) -> Member {
+/// Starts a member at the recorded address, or at another one if that is taken. Returns it with its id.
+pub(super) fn recorded_member(test_env: &testbed::etcd::TestEnv) -> (Member, String) {
     let place = |port| SocketAddrV4::new(Ipv4Addr::LOCALHOST, port);
     let (client, peer) = (place(RECORDED_PORTS.0), place(RECORDED_PORTS.1));
     let free = TcpListener::bind(client).is_ok() && TcpListener::bind(peer).is_ok();
@@ -140,7 +150,11 @@ pub(super) fn recorded_member(test_env: &testbed::etcd::TestEnv) -> Member {
         Member::new(test_env, "default").unwrap()
     };
     let listed = member.listed();
-    member.flag("initial-cluster", listed)
+    let mut member = member.flag("initial-cluster", listed);
+    member.start_healthy().unwrap();
+    let members = member.json("/v2/members").unwrap();
+    let id = members["members"][0]["id"].as_str().unwrap().to_owned();
+    (member, id)
 }
 
 /// Replaces the recorded addresses and member id with those of `member`.
@@ -158,10 +172,7 @@ fn names(head: &str) -> BTreeSet<&str> {
 #[test]
 fn v2_answers_match_the_recording() {
     let test_env = super::test_env("golden");
-    let mut member = recorded_member(&test_env);
-    member.start_healthy().unwrap();
-    let members = member.json("/v2/members").unwrap();
-    let id = members["members"][0]["id"].as_str().unwrap().to_owned();
+    let (member, id) = recorded_member(&test_env);
     if member.client.port() == RECORDED_PORTS.0 {
         assert_eq!(id, RECORDED_MEMBER, "the number follows from the URL");
     }
@@ -178,7 +189,7 @@ fn v2_answers_match_the_recording() {
             }
         }
         let body = without_expiration(&relocated(body, &member, &id));
-        let difference = DIFFERENCES.iter().find(|known| known.command == *command);
+        let difference = DIFFERENCES.iter().find(|known| known.request == *command);
         let (status, body) = match difference {
             Some(known) => (known.status, known.body.to_owned()),
             None => (*status, body),
@@ -236,15 +247,7 @@ fn check_headers_of_the_refusal(answer: &HttpResponse) {
 fn known_differences_still_differ() {
     let recorded = exchanges(RECORDING);
     for known in DIFFERENCES {
-        let found = recorded.iter().find(|exchange| exchange.command == known.command);
-        let found = found.unwrap_or_else(|| panic!("{} is not recorded", known.command));
-        let ours = (known.status, known.body);
-        assert_ne!(
-            (found.status, found.body.as_str()),
-            ours,
-            "{}: {}",
-            known.command,
-            known.reason
-        );
+        let found = recorded.iter().find(|exchange| exchange.command == known.request);
+        known.check(found.map(|found| (found.status, found.body.as_str())));
     }
 }

@@ -7,11 +7,11 @@ use serde_json::Value;
 use testbed::etcd::Member;
 use testbed::http::{HttpResponse, Request};
 
-use super::golden::{RECORDED_PORTS, recorded_member, relocated, without_expiration};
+use super::golden::{
+    Difference, RECORDED_CLUSTER, RECORDED_PORTS, recorded_member, relocated, without_expiration,
+};
 
 const RECORDING: &str = include_str!("../../golden/etcd-v2-corners.txt");
-/// Id of the recorded cluster, which follows from its URL.
-const RECORDED_CLUSTER: &str = "a7ef944b95711739";
 /// Headers that every HTTP answer has, or that depend on its length.
 const NOT_RECORDED: &[&str] = &[
     "Date",
@@ -21,14 +21,6 @@ const NOT_RECORDED: &[&str] = &[
     "Access-Control-Allow-Methods",
     "Access-Control-Allow-Origin",
 ];
-
-/// An answer that differs from the recording on purpose.
-struct Difference {
-    request: &'static str,
-    reason: &'static str,
-    status: u16,
-    body: &'static str,
-}
 
 const UNCLEAN: &str = "a path is cleaned without sending the client to another place";
 const SUPERSET: &str = "the version whose behaviour clients can expect is 3.5";
@@ -137,10 +129,7 @@ fn with_initial_ttls(value: Value) -> Value {
 #[test]
 fn corner_cases_match_the_recording() {
     let test_env = super::test_env("corners");
-    let mut member = recorded_member(&test_env);
-    member.start_healthy().unwrap();
-    let members = member.json("/v2/members").unwrap();
-    let id = members["members"][0]["id"].as_str().unwrap().to_owned();
+    let (member, id) = recorded_member(&test_env);
     let cluster = member.get("/v2/members").unwrap();
     let cluster = cluster.header("X-Etcd-Cluster-Id").unwrap().to_owned();
     if member.client.port() == RECORDED_PORTS.0 {
@@ -153,7 +142,7 @@ fn corner_cases_match_the_recording() {
         let status = known.map_or(exchange.status, |known| known.status);
         let body = known.map_or(exchange.body, |known| known.body.to_owned());
         let body = relocated(&body, &member, &id);
-        let expected: BTreeMap<_, _> = exchange.headers.into_iter().collect();
+        let expected = exchange.headers;
         let answer = ask(&member, &request);
         let got = headers(&answer);
         let same_headers = known.is_some() || relocated_headers(&expected, &cluster) == got;
@@ -189,14 +178,6 @@ fn known_corner_differences_still_differ() {
     assert!(recorded.len() > 200, "only {} lines were recorded", recorded.len());
     for known in DIFFERENCES {
         let found = recorded.iter().find(|exchange| exchange.request == known.request);
-        let found = found.unwrap_or_else(|| panic!("{} is not recorded", known.request));
-        let ours = (known.status, known.body);
-        assert_ne!(
-            (found.status, found.body.as_str()),
-            ours,
-            "{}: {}",
-            known.request,
-            known.reason
-        );
+        known.check(found.map(|found| (found.status, found.body.as_str())));
     }
 }
