@@ -7,7 +7,7 @@ use std::sync::Arc;
 use base::http::client::{HttpClient, Request};
 use base::http::dial;
 use base::net::tls::{Holder, TlsFiles, Trust};
-use base::net::{Alpn, TokioNet};
+use base::net::{Alpn, Net, TokioNet};
 use base::tasks::Tasks;
 use base::url::{Origin, Url};
 use bytes::Bytes;
@@ -56,23 +56,30 @@ pub(super) fn path_of(call: &str) -> String {
     format!("/{package}.{call}")
 }
 
+/// Returns a network whose TLS connections show this proof.
+pub(super) fn net_of(certificates: &Path, proof: Proof) -> Arc<dyn Net> {
+    let file = |name: &str| Some(certificates.join(name).to_string_lossy().into_owned());
+    let files = match proof {
+        Proof::Certificate(name) => TlsFiles {
+            authorities: file("ca.pem"),
+            certificate: file(&format!("{name}.pem")),
+            key: file(&format!("{name}-key.pem")),
+        },
+        Proof::None | Proof::Password(_) => TlsFiles::default(),
+        Proof::Joining => {
+            return joining(&Holder::read(&certificates.join("ca.pem")).unwrap().fingerprint());
+        }
+    };
+    files.secure(Arc::new(TokioNet::default()), Trust::Known).unwrap()
+}
+
 impl Caller {
     /// Connects. A caller with a certificate uses TLS.
     pub(super) async fn new(at: SocketAddrV4, certificates: &Path, proof: Proof) -> Self {
-        let file = |name: String| Some(certificates.join(name).to_string_lossy().into_owned());
-        let (scheme, files) = match proof {
-            Proof::Certificate(name) => {
-                let (certificate, key) = (format!("{name}.pem"), format!("{name}-key.pem"));
-                let authorities = file("ca.pem".to_owned());
-                ("https", TlsFiles { authorities, certificate: file(certificate), key: file(key) })
-            }
-            Proof::Joining => ("https", TlsFiles::default()),
-            Proof::None | Proof::Password(_) => ("http", TlsFiles::default()),
-        };
-        let net = if proof == Proof::Joining {
-            joining(&Holder::read(&certificates.join("ca.pem")).unwrap().fingerprint())
-        } else {
-            files.secure(Arc::new(TokioNet::default()), Trust::Known).unwrap()
+        let net = net_of(certificates, proof);
+        let scheme = match proof {
+            Proof::Certificate(_) | Proof::Joining => "https",
+            Proof::None | Proof::Password(_) => "http",
         };
         let Url { origin, .. } = format!("{scheme}://{at}").parse().unwrap();
         let alpn = if proof == Proof::Joining { Alpn::Unnamed } else { Alpn::Http2 };

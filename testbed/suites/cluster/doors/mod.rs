@@ -27,6 +27,12 @@ const PROOFS: [Proof; 6] = [
     Proof::Certificate("root"),
 ];
 
+/// Flags and files of a gRPC proxy, for TLS to the member and to its own clients.
+const TO_MEMBER: [(&str, &str); 3] =
+    [("cacert", "ca.pem"), ("cert", "root.pem"), ("key", "root-key.pem")];
+const TO_CLIENTS: [(&str, &str); 3] =
+    [("trusted-ca-file", "ca.pem"), ("cert-file", "server.pem"), ("key-file", "server-key.pem")];
+
 /// APIs that have users.
 #[derive(Debug, Clone, Copy)]
 struct Users {
@@ -283,15 +289,9 @@ fn proxies_give_no_client_more_rights() {
     check(site.knock(BOTH, Way::Gateway, at, &PROOFS));
     let (proxy, _) = site.proxy();
     check(site.knock(BOTH, Way::Proxy, proxy.client, &PROOFS));
-    let to_member = [("cacert", "ca.pem"), ("cert", "root.pem"), ("key", "root-key.pem")];
-    let to_clients = [
-        ("trusted-ca-file", "ca.pem"),
-        ("cert-file", "server.pem"),
-        ("key-file", "server-key.pem"),
-    ];
     let (plain, encrypted) = PROOFS.split_at(3);
     for (flags, proofs) in
-        [(to_member.to_vec(), plain), ([to_member, to_clients].concat(), encrypted)]
+        [(TO_MEMBER.to_vec(), plain), ([TO_MEMBER, TO_CLIENTS].concat(), encrypted)]
     {
         let (_proxy, at) = site.forwarder("grpc-proxy", &flags);
         check(site.knock(BOTH, Way::GrpcProxy, at, proofs));
@@ -302,8 +302,7 @@ fn proxies_give_no_client_more_rights() {
 fn ports_without_users_serve_only_their_paths() {
     let site = Site::start("other-doors");
     let (_proxy, proxy_metrics) = site.proxy();
-    let to_member = [("cacert", "ca.pem"), ("cert", "root.pem"), ("key", "root-key.pem")];
-    let (_grpc_proxy, grpc_proxy) = site.forwarder("grpc-proxy", &to_member);
+    let (_grpc_proxy, grpc_proxy) = site.forwarder("grpc-proxy", &TO_MEMBER);
     let mut asked: Vec<_> = ROUTES.iter().map(|(method, path, ..)| (*method, *path)).collect();
     asked.extend([PEER, GRPC_PROXY, PROXY].concat().into_iter().map(|path| ("GET", path)));
     asked.push(("POST", "/v3/kv/range"));

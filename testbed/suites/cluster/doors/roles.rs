@@ -1,20 +1,17 @@
 //! The same table for certificates with a role.
 
 use std::path::Path;
-use std::sync::Arc;
 
 use base::http::client::{HttpClient, Request};
-use base::net::TokioNet;
-use base::net::tls::{Holder, KeyPair, Role, Secret, TlsFiles, Trust};
+use base::net::tls::{KeyPair, Role, Secret};
 use base::url::Url;
-use rpc::trust_http::joining;
 use rpc::wire::trust::{API, Call, MemberKeys};
 use testbed::etcd::Member;
 use testbed::etcd_v3;
 
-use super::caller::{Caller, Proof};
+use super::caller::{Caller, Proof, net_of};
 use super::table::{MACHINE_CALLS, TRUST};
-use super::{Site, Users, Way, check, is_refusal, prepare, requests};
+use super::{Site, TO_CLIENTS, TO_MEMBER, Users, Way, check, is_refusal, prepare, requests};
 
 const ROLES: [(Role, Proof); 5] = [
     (Role::Admin, Proof::Certificate("admin")),
@@ -91,15 +88,7 @@ fn each_role_passes_only_its_doors() {
 fn no_role_passes_a_proxy_or_the_peer_port() {
     let site = Site::start("roles-at-other-doors");
     let (proxy, _) = site.proxy();
-    let files = [
-        ("cacert", "ca.pem"),
-        ("cert", "root.pem"),
-        ("key", "root-key.pem"),
-        ("trusted-ca-file", "ca.pem"),
-        ("cert-file", "server.pem"),
-        ("key-file", "server-key.pem"),
-    ];
-    let (_grpc_proxy, grpc_proxy) = site.forwarder("grpc-proxy", &files);
+    let (_grpc_proxy, grpc_proxy) = site.forwarder("grpc-proxy", &[TO_MEMBER, TO_CLIENTS].concat());
     let other = Member::new(&site.test_env, "other").unwrap();
     let (peer, metrics) = (other.peer, site.test_env.ports(1).unwrap()[0]);
     let mut other = super::with_tls(other, &site.certificates, metrics)
@@ -109,19 +98,8 @@ fn no_role_passes_a_proxy_or_the_peer_port() {
         .flag("peer-key-file", site.file("server-key.pem"))
         .flag("peer-trusted-ca-file", site.file("ca.pem"));
     other.start_healthy().unwrap();
-    let authority = Holder::read(site.file("ca.pem").as_ref()).unwrap().fingerprint();
     let is_served = |url: &str, proof| {
-        let net = match proof {
-            Proof::Certificate(name) => {
-                let [authorities, certificate, key] =
-                    ["ca.pem".to_owned(), format!("{name}.pem"), format!("{name}-key.pem")]
-                        .map(|file| Some(site.file(&file)));
-                TlsFiles { authorities, certificate, key }
-                    .secure(Arc::new(TokioNet::default()), Trust::Known)
-                    .unwrap()
-            }
-            Proof::None | Proof::Password(_) | Proof::Joining => joining(&authority),
-        };
+        let net = net_of(&site.certificates, proof);
         let url: Url = url.parse().unwrap();
         etcd_v3::run(async {
             HttpClient::new(net).call(&url.origin, Request::get(url.target)).await.is_ok()
