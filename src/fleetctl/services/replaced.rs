@@ -114,10 +114,10 @@ impl Session {
         }
 
         if let Some((_, why)) = missed.first() {
-            let names: Vec<_> = missed.iter().map(|(machine, _)| machine).collect();
-            let machines = some_of(&names, 1);
+            let labels: Vec<_> = missed.iter().map(|(machine, _)| machine).collect();
+            let unreached = some_of(&labels, 1);
             self.output.complain(format_args!(
-                "WARNING: no journal of replaced instances from {machines}: {why}"
+                "WARNING: no journal of replaced instances from {unreached}: {why}"
             ));
         }
         Ok(has_found)

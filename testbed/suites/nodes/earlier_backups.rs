@@ -19,7 +19,7 @@ fn soak_backups_on_the_disk_of_00fe681e_work_through_the_update() {
     let released = testbed::from_xtask("COREBOX_RELEASED").unwrap().join("00fe681e");
     let (old, new) = (released.join("image"), testbed::vm::image_folder().unwrap());
     let earlier = format!("'{}/corebox'", released.display());
-    let Hosting { mut cluster, operator } = Hosting::empty().unwrap();
+    let Hosting { cluster, operator } = Hosting::empty().unwrap();
     let _server = bucket::start(&operator).unwrap();
     std::fs::write(operator.home.join("notes.yaml"), STACK).unwrap();
 

@@ -28,7 +28,7 @@ fn soak_guards_stop_nothing_on_the_disk_of_00fe681e_until_the_next_deploy() {
     let steps = Steps::default();
     let released = testbed::from_xtask("COREBOX_RELEASED").unwrap().join("00fe681e");
     let earlier = format!("'{}/corebox'", released.display());
-    let Hosting { mut cluster, operator } = Hosting::empty().unwrap();
+    let Hosting { cluster, operator } = Hosting::empty().unwrap();
     let member = Net::address(1);
 
     let run = |script: &str| operator.run(&with_agent(&format!("exec 2>&1; {script}"))).unwrap();

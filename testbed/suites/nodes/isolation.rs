@@ -4,18 +4,15 @@ use std::collections::BTreeSet;
 
 use base::random::Random;
 use serde_json::{Map, Value, json};
-use testbed::cluster::{Cluster, Kind};
 use testbed::hosting::Hosting;
 use testbed::machine::Machine as _;
 use testbed::net::Net;
-use testbed::nodes::Node;
-use testbed::operator::{Operator, with_agent};
-use testbed::process::Lifetime;
+use testbed::operator::with_agent;
 use testbed::progress::{Steps, say};
 use testbed::registry;
 
 use super::isolated::Pair;
-use super::{BOOT, SHUTDOWN, manual};
+use super::{BOOT, manual};
 
 /// Boots a member and a worker, whose metadata `number` has their numbers.
 fn boot(steps: &Steps) -> Hosting {

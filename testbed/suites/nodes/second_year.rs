@@ -394,7 +394,9 @@ fn soak_cluster_on_the_disk_of_2a8c068a_must_pass_through_the_disk_of_00fe681e()
     });
     steps.step("all pass through 0.3.0, and take a setting", || {
         for image in [&between, &new] {
-            nodes.iter_mut().for_each(|node| switch(node, image));
+            for node in &mut nodes {
+                switch(node, image);
+            }
         }
         run("corebox cluster set reboot-window=03:00/1h");
         operator.until("corebox status >&2", BOOT).unwrap();
