@@ -100,12 +100,12 @@ pub fn assemble(parts: &Parts<'_>, root: &Path) -> Result<(), UsrError> {
     add_users(root)
 }
 
-/// Adds the program, without debug information, and the links of all applets to a directory.
+/// Adds the program and the links of all applets to a directory. The symbols of a test build would not fit into `/usr`.
 pub(crate) fn add_program(corebox: &Path, folder: &Path) -> Result<(), UsrError> {
     let place = folder.join("corebox");
     files::copy(corebox, &place, 0o755)?;
     let path = place.display().to_string();
-    tools::run("objcopy", ["--strip-debug", &path])?;
+    tools::run("objcopy", ["--strip-all", &path])?;
     tools::run(&path, ["--install", &folder.display().to_string()])?;
     Ok(())
 }
