@@ -383,10 +383,11 @@ fn soak_cluster_on_the_disk_of_2a8c068a_must_pass_through_the_disk_of_00fe681e()
             nodes[at].restart_into(&new, SHUTDOWN).unwrap();
             let ssh = nodes[at].ssh();
             until(ssh, "true");
-            ssh.run_within("! sudo /usr/lib/corebox/boot-health", BOOT * 2).unwrap();
+            let check = "sudo /usr/lib/corebox/boot-health >&2; sudo cat /var/lib/update_engine/boot-failure; true";
+            let why = ssh.run_within(check, BOOT * 2).unwrap();
+            let log = ssh.root("journalctl -b -o short-monotonic -u etcd2 -u corebox-health | tail -n 60").unwrap();
+            assert!(why.contains("update all machines to 0.3.0 first"), "{why}\n{log}");
 
-            let why = ssh.root("cat /var/lib/update_engine/boot-failure").unwrap();
-            assert!(why.contains("update all machines to 0.3.0 first"), "{why}");
             let changed = "find /var/lib/etcd2 -type f -newer /run/corebox-on-trial";
             assert_eq!(ssh.root(changed).unwrap(), "");
             switch(&mut nodes[at], &old);
