@@ -10,6 +10,7 @@ use base::exit::Hint;
 use rpc::document::Unreadable;
 use rpc::keys::KeysFailure;
 use rpc::members_http::{ChangeError, NoAnswer};
+use rpc::skipped_release::SkippedRelease;
 use rpc::trust_http::TrustError;
 use update::installer::release::ReleaseError;
 
@@ -33,6 +34,8 @@ pub enum CommandError {
     Install(#[from] InstallError),
     #[error(transparent)]
     Release(#[from] ReleaseError),
+    #[error(transparent)]
+    SkippedRelease(#[from] SkippedRelease),
     #[error("`{}` has no usable `tls-secret`", .0.display())]
     NoSecret(PathBuf),
     /// An argument or a file has this mistake.
@@ -153,6 +156,7 @@ impl Hint for CommandError {
                 "use the `corebox` of the cluster's version; if the key is damaged, correct it or remove it with `etcdctl`"
             }
             Self::Release(_)
+            | Self::SkippedRelease(_)
             | Self::NoSecret(_)
             | Self::Invalid(_)
             | Self::Unknown { .. }

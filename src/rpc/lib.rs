@@ -20,6 +20,7 @@ pub mod keys_v3;
 pub mod lease;
 pub mod members_http;
 pub mod mirror;
+pub mod skipped_release;
 pub mod trust_http;
 pub mod v3;
 pub mod wire;

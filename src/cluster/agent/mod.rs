@@ -89,6 +89,9 @@ impl Agent {
             settings.ok_or_else(|| CommandError::Invalid(format!("there is no `{SETTINGS}`")))?;
         let token = settings.token.as_deref().map(str::parse).transpose();
         let token = token.map_err(|error| CommandError::Invalid(format!("{error}")))?;
+        if token.is_some() {
+            Box::pin(worker::check_members(self)).await?;
+        }
 
         let id = self.host.machine_id()?;
         let keeper = Box::pin(Keeper::open(self, &id, &settings)).await;

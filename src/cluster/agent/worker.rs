@@ -15,12 +15,14 @@ use base::backoff::Backoff;
 use base::cli::local_store::TLS_FOLDER;
 use base::exit::chain;
 use base::http::client::HttpClient;
+use base::image::TRIAL_MARK;
 use base::net::tls::Role;
 use base::net::{Address, Net, TokioNet};
 use base::random::Random;
 use base::tasks::Tasks;
 use base::url::Url;
 use provision::wire::trust::AgentSettings;
+use rpc::skipped_release;
 use rpc::trust_http::{TrustClient, joining};
 use rpc::wire::trust::{CLIENTS, Call, Certified, Client, Join, ROTATION, Rotation, Token};
 
@@ -48,6 +50,18 @@ struct Worker<'a> {
     /// Step of a rotation in the last report.
     reported: Option<Rotation>,
     news: News<'a>,
+}
+
+/// Fails while the system is on trial, if the worker's cluster has a member before 0.3.0.
+pub(super) async fn check_members(agent: &Agent) -> Result<()> {
+    if !agent.root.at(TRIAL_MARK).exists() {
+        return Ok(());
+    }
+    let Some(identity) = agent.read::<Identity>(IDENTITY)? else { return Ok(()) };
+    write_certificates(agent, &identity)?;
+
+    let http = Store::new(agent.tls(), Vec::new())?.api.http;
+    Ok(skipped_release::refuse(&http, || async { identity.members.urls() }).await?)
 }
 
 /// Runs until the future is dropped.
@@ -108,6 +122,10 @@ pub(super) async fn run(
 /// Saves an identity, and writes the files that the daemons read.
 fn install(agent: &Agent, identity: &Identity) -> Result<()> {
     agent.write(IDENTITY, format!("{:#}\n", serde_json::json!(identity)).as_bytes(), "", 0o600)?;
+    write_certificates(agent, identity)
+}
+
+fn write_certificates(agent: &Agent, identity: &Identity) -> Result<()> {
     let write = |name: &str, text: &str, owner, mode| {
         agent.write(&format!("{TLS_FOLDER}/{name}"), text.as_bytes(), owner, mode)
     };

@@ -20,8 +20,8 @@ use crate::daemon::healing::{self, Healer, Next, Tenure};
 use crate::daemon::log_folder::{self, LogFolderError};
 use crate::daemon::own_entry;
 use crate::daemon::security::{SecurityError, SelfSigned};
-use crate::daemon::skipped_release::{self, SkippedRelease};
 use crate::daemon::stock_data::{self, StockDataError};
+use crate::daemon::trial;
 use crate::daemon::users::TokenError;
 use crate::limits::QUOTA_BYTES_SUGGESTED_MAX;
 use crate::proxy;
@@ -41,6 +41,7 @@ use base::net::tls::{SecureNet, ServerTls};
 use base::net::{Address, Incoming, Net, first_address};
 use base::tasks::Tasks;
 use base::url::{Origin, Url};
+use rpc::skipped_release::SkippedRelease;
 use store::machine::MemberAttributes;
 
 /// Time after which the service reports that it is ready, even if it still waits for other members.
@@ -267,11 +268,12 @@ pub async fn run(
     stock_data::refuse(&*context.seams.disk, &config)?;
     if disk::exists(&*context.seams.disk, TRIAL_MARK.as_ref()).unwrap_or(false) {
         let http = HttpClient::new(to_members(&context, &config)?);
-        let peers = skipped_release::known_peers(&context.seams.disk, &config);
         // The check of the boot passes the status on to the old system.
         let report =
             |old: &SkippedRelease| (context.notify)(Notification::Status(&old.to_string()));
-        let checked = stop.run_until_cancelled(skipped_release::refuse(&http, &peers)).await;
+        let checked = stop
+            .run_until_cancelled(trial::check_members(&context.seams.disk, &http, &config))
+            .await;
         let Some(checked) = checked else { return Ok(()) };
         checked.inspect_err(report)?;
     }

@@ -388,7 +388,7 @@ fn soak_cluster_on_the_disk_of_2a8c068a_must_pass_through_the_disk_of_00fe681e()
             let log = ssh.root("journalctl -b -o short-monotonic -u etcd2 -u corebox-health | tail -n 60").unwrap();
             assert!(why.contains("update all machines to 0.3.0 first"), "{why}\n{log}");
 
-            let changed = "find /var/lib/etcd2 -type f -newer /run/corebox-on-trial";
+            let changed = "find /var/lib/etcd2 /var/lib/corebox/trust -type f -newer /run/corebox-on-trial 2> /dev/null; true";
             assert_eq!(ssh.root(changed).unwrap(), "");
             switch(&mut nodes[at], &old);
         }

@@ -1,0 +1,50 @@
+//! Finds the members that a system on trial [looks at](rpc::skipped_release), before it opens its data.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crate::daemon::config::Config;
+use crate::daemon::data_dir::Identity;
+use crate::daemon::existing_cluster::query_all;
+use crate::proxy::peer_urls_file::PeerUrlsFile;
+use base::disk::Disk;
+use base::http::client::HttpClient;
+use rpc::skipped_release::{self, SkippedRelease};
+
+/// Fails if the cluster in the data directory has a member before 0.3.0.
+pub(super) async fn check_members(
+    disk: &Arc<dyn Disk>,
+    http: &HttpClient,
+    config: &Config,
+) -> Result<(), SkippedRelease> {
+    let peers = known_peers(disk, config);
+    if peers.is_empty() {
+        return Ok(());
+    }
+
+    let client_urls = || async {
+        let members = query_all(http, &peers).await.into_iter().flat_map(|cluster| cluster.members);
+        let urls: BTreeSet<_> = members.flat_map(|member| member.client_urls).collect();
+        urls.iter().filter_map(|url| url.parse().ok()).collect()
+    };
+    skipped_release::refuse(http, client_urls).await
+}
+
+/// Returns the peer URLs of the others in the data directory of a member or a proxy. It writes nothing.
+fn known_peers(disk: &Arc<dyn Disk>, config: &Config) -> Vec<String> {
+    // Files that cannot be read are reported by the start that follows.
+    let identity = Identity::read(&**disk, &config.data_dir).ok().flatten();
+    let first = identity.into_iter().flat_map(|Identity { member, members, .. }| {
+        members.into_iter().filter(move |(id, _)| *id != member)
+    });
+
+    let files = [PeerUrlsFile::new, PeerUrlsFile::of_healing];
+    let saved = files.map(|file| file(disk.clone(), &config.data_dir).read().ok().flatten());
+
+    let urls =
+        first.flat_map(|(_, peer)| peer.peer_urls).chain(saved.into_iter().flatten().flatten());
+    urls.filter(|url| !config.advertise_peer.contains(url))
+        .collect::<BTreeSet<_>>()
+        .into_iter()
+        .collect()
+}
