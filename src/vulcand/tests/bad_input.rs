@@ -4,52 +4,32 @@ use std::time::Duration;
 
 use axum::body::Body;
 use http::Response;
-use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, sleep};
 
-use super::{API, PROXY, Rig, at, read, request};
-use base::net::Net as _;
+use super::{API, PROXY, Rig, read, request};
 
 #[tokio::test(start_paused = true)]
 async fn bad_key_is_named_and_the_old_value_stays() {
     let rig = Rig::routed(&[9001]).await;
-    let frontend = |rest| format!(r#"{{"BackendId":"b","Route":"Path(`/`)",{rest}}}"#);
-    let middleware = |kind, settings| format!(r#"{{"Type":"{kind}","Middleware":{{{settings}}}}}"#);
+    let frontend = |rest, cause| {
+        let value = format!(r#"{{"BackendId":"b","Route":"Path(`/`)",{rest}}}"#);
+        ("frontends/f/frontend", value, cause)
+    };
+    let middleware = |kind, settings, cause| {
+        let value = format!(r#"{{"Type":"{kind}","Middleware":{{{settings}}}}}"#);
+        ("frontends/f/middlewares/m", value, cause)
+    };
     let breaker = r#""Condition":"NetworkErrorRatio() > 0.5",
         "Fallback":{"Type":"redirect","Action":{"URL":"/\r\nX: 1"}}"#;
     for (path, value, cause) in [
         ("frontends/f/frontend", "{".to_owned(), "it is not valid JSON"),
-        (
-            "frontends/f/frontend",
-            frontend(r#""route":"Path(`/`""#),
-            "`Route`: `,` or `)` is missing",
-        ),
-        (
-            "frontends/f/frontend",
-            frontend(r#""Settings":{"Hostname":"a\nX: 1"}"#),
-            "`Hostname` has a line break",
-        ),
-        (
-            "frontends/f/frontend",
-            frontend(r#""Settings":{"TrustForward":true}"#),
-            "unknown field `TrustForward`",
-        ),
-        (
-            "frontends/f/middlewares/m",
-            middleware("cbreaker", breaker),
-            "`Fallback`: `URL` has a line break",
-        ),
-        (
-            "frontends/f/middlewares/m",
-            middleware("rewrite", r#""Replacement":"\n""#),
-            "`Replacement` has a line break",
-        ),
-        (
-            "frontends/f/middlewares/m",
-            middleware("ratelimit", r#""Variable":"client.ip""#),
-            "at least 1",
-        ),
+        frontend(r#""route":"Path(`/`""#, "`Route`: `,` or `)` is missing"),
+        frontend(r#""Settings":{"Hostname":"a\nX: 1"}"#, "`Hostname` has a line break"),
+        frontend(r#""Settings":{"TrustForward":true}"#, "unknown field `TrustForward`"),
+        middleware("cbreaker", breaker, "`Fallback`: `URL` has a line break"),
+        middleware("rewrite", r#""Replacement":"\n""#, "`Replacement` has a line break"),
+        middleware("ratelimit", r#""Variable":"client.ip""#, "at least 1"),
         (
             "backends/b/servers/0",
             r#"{"URL":"http://127.0.0.1:9002/app"}"#.to_owned(),
@@ -69,7 +49,7 @@ async fn bad_key_is_named_and_the_old_value_stays() {
         ),
     ] {
         rig.put(path, &value).await;
-        let status = rig.vctl(&["status"]).await.1;
+        let status = rig.status().await;
         let line = status.lines().find(|line| line.starts_with(&format!("/vulcand/{path}: ")));
         assert!(line.is_some_and(|line| line.contains(cause)), "{value}: {status}");
         assert!(rig.ask("GET /any", "").await.1.starts_with("a: "), "{value}");
@@ -80,21 +60,19 @@ async fn bad_key_is_named_and_the_old_value_stays() {
 async fn frontend_is_closed_while_its_password_is_not_understood() {
     let rig = Rig::routed(&[9001]).await;
     let status = async |path, login: &str| {
-        let request =
-            request(path).header("authorization", format!("basic {login}")).body(Body::empty());
-        rig.connect(PROXY).await.unwrap().send(request.unwrap()).await.status()
+        rig.get(path, &[&format!("authorization: basic {login}")]).await.status()
     };
     rig.put("frontends/g/frontend", r#"{"BackendId":"b","Route":"PathRegexp(`^/admin`)"}"#).await;
     for broken in [r#"{"Type":"auth""#, r#"{"Type":"auth","Middleware":{"User":"u"}}"#] {
         rig.put("frontends/g/middlewares/m", broken).await;
-        assert_eq!([status("GET /admin", "").await, status("GET /", "").await], [503, 200]);
+        assert_eq!([status("/admin", "").await, status("/", "").await], [503, 200]);
     }
     rig.put("frontends/g/middlewares/m", r#"{"Type":"auth","Middleware":{"User":"u","Pass":"p"}}"#)
         .await;
     let statuses = [
-        status("GET /admin", "dTpw").await,
-        status("GET /admin", "dTpx").await,
-        status("GET /x/../%61dmin", "").await,
+        status("/admin", "dTpw").await,
+        status("/admin", "dTpx").await,
+        status("/x/../%61dmin", "").await,
     ];
     assert_eq!(statuses, [200, 401, 401]);
 }
@@ -140,7 +118,7 @@ async fn refused_client_may_finish_its_body_which_is_no_request() {
     rig.frontend(r#"{"Limits":{"MaxBodyBytes":4}}"#).await;
     let inner = format!("GET /inner HTTP/1.1\r\nHost: h\r\n\r\n{}", " ".repeat(3 << 20));
     let head = format!("POST / HTTP/1.1\r\nHost: h\r\nContent-Length: {}\r\n\r\n", inner.len());
-    let mut io = rig.net.connect(&at(PROXY)).await.unwrap();
+    let mut io = rig.dial(PROXY).await;
     let mut answers = String::new();
     for part in [&head, &inner, "GET /next HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n"] {
         io.write_all(part.as_bytes()).await.unwrap();
@@ -160,14 +138,14 @@ async fn slow_client_is_cut_off_and_frees_its_place() {
     let rig = Rig::routed(&[9100]).await;
     rig.serve(9100, async |_| Response::new("x".repeat(8 << 20).into())).await;
     rig.vctl(&["connlimit", "upsert", "-f", "f", "-id", "one"]).await;
-    let mut dripping = rig.net.connect(&at(PROXY)).await.unwrap();
+    let mut dripping = rig.dial(PROXY).await;
     let began = Instant::now();
     dripping.write_all(b"GET /").await.unwrap();
     while dripping.write_all(b"x").await.is_ok() {
         sleep(Duration::from_secs(5)).await;
         assert!(began.elapsed() < Duration::from_secs(70));
     }
-    let mut not_reading = rig.net.connect(&at(PROXY)).await.unwrap();
+    let mut not_reading = rig.dial(PROXY).await;
     not_reading.write_all(b"GET / HTTP/1.1\r\nHost: h\r\n\r\n").await.unwrap();
     not_reading.read_u8().await.unwrap();
     sleep(Duration::from_secs(55)).await;
@@ -176,10 +154,7 @@ async fn slow_client_is_cut_off_and_frees_its_place() {
     assert_eq!(rig.ask("GET /", "").await.0, 200);
 
     // This one answers pings, but opens no window.
-    let io = TokioIo::new(rig.net.connect(&at(PROXY)).await.unwrap());
-    let (mut sender, driver) =
-        hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await.unwrap();
-    rig.tasks.spawn_short(async { drop(driver.await) });
+    let mut sender = rig.speak_http2(rig.dial(PROXY).await).await;
     let _unread = sender
         .send_request(http::Request::get("http://h/").body(Body::empty()).unwrap())
         .await

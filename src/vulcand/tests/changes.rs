@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::{API, PROXY, Rig, VANISHED, echo, name, settings, settle};
+use super::{PROXY, Rig, VANISHED, echo, name, settings, settle};
 use crate::settings::Settings;
 use base::exit::Exit;
 use rpc::balancers::is_used;
@@ -65,27 +65,33 @@ async fn only_safe_requests_are_repeated_after_a_kill() {
 async fn predicate_repeats_after_a_status() {
     let rig = Rig::routed(&[9004, 9001]).await;
     rig.frontend(r#"{"FailoverPredicate":"ResponseCode() == 500"}"#).await;
-    assert_eq!(name(rig.ask("GET /", "").await), "a");
+    assert_eq!(rig.who("/", &[]).await, "a");
     rig.delete("backends/b/servers/1").await;
     assert!(rig.ask("GET /", "").await.1.starts_with("bad: "));
 }
 
-#[tokio::test(start_paused = true)]
-async fn vanished_machine_is_left_out_until_it_is_back() {
+/// Returns a rig with the server `a`, and one at [`VANISHED`] that hangs while its machine is off.
+async fn vanishing(name: &'static str) -> Rig {
     let rig = Rig::routed(&[VANISHED, 9001]).await;
     let net = rig.net.clone();
-    let is_off = rig.net.1.clone();
     rig.serve(VANISHED, move |request| {
         let is_off = net.1.load(Ordering::Relaxed);
-        async move { if is_off { std::future::pending().await } else { echo("back", request).await } }
-    }).await;
-    let two = async || [name(rig.ask("GET /", "").await), name(rig.ask("GET /", "").await)];
+        async move { if is_off { std::future::pending().await } else { echo(name, request).await } }
+    })
+    .await;
+    rig
+}
+
+#[tokio::test(start_paused = true)]
+async fn vanished_machine_is_left_out_until_it_is_back() {
+    let rig = vanishing("back").await;
+    let two = async || [rig.who("/", &[]).await, rig.who("/", &[]).await];
     assert_eq!(two().await, ["back", "a"]);
-    is_off.store(true, Ordering::Relaxed);
+    rig.net.1.store(true, Ordering::Relaxed);
     let began = Instant::now();
     assert_eq!([two().await, two().await], [["a", "a"], ["a", "a"]]);
     assert!(began.elapsed() < Duration::from_secs(4), "{:?}", began.elapsed());
-    let metrics = rig.connect(API).await.unwrap().ask("GET /metrics", "").await.1;
+    let metrics = rig.api("GET /metrics", "").await.1;
     assert!(metrics.contains("vulcand_server_up{backend=\"b\",server=\"0\"} 0\n"), "{metrics}");
     assert!(
         metrics.contains("vulcand_frontend_responses_total{frontend=\"f\",code=\"200\"} 6\n"),
@@ -97,7 +103,7 @@ async fn vanished_machine_is_left_out_until_it_is_back() {
         assert_eq!(two().await, ["a", "a"]);
         assert!(began.elapsed() < Duration::from_secs(1), "a request waited for the machine");
     }
-    is_off.store(false, Ordering::Relaxed);
+    rig.net.1.store(false, Ordering::Relaxed);
     sleep(Duration::from_secs(20)).await;
     two().await;
     settle().await;
@@ -107,20 +113,15 @@ async fn vanished_machine_is_left_out_until_it_is_back() {
 #[tokio::test(start_paused = true)]
 async fn vanished_machine_gets_requests_for_less_than_a_second() {
     for has_connection in [false, true] {
-        let rig = Rig::routed(&[VANISHED, 9001]).await;
-        let net = rig.net.clone();
-        rig.serve(VANISHED, move |request| {
-            let is_off = net.1.load(Ordering::Relaxed);
-            async move { if is_off { std::future::pending().await } else { echo("on", request).await } }
-        }).await;
+        let rig = vanishing("on").await;
         if has_connection {
-            assert_eq!(name(rig.ask("GET /", "").await), "on");
+            assert_eq!(rig.who("/", &[]).await, "on");
         }
         rig.net.1.store(true, Ordering::Relaxed);
         let has_waited = async |ms| {
             sleep(Duration::from_millis(ms)).await;
             let began = Instant::now();
-            assert_eq!(name(rig.ask("GET /", "").await), "a");
+            assert_eq!(rig.who("/", &[]).await, "a");
             (began.elapsed() > Duration::from_millis(500)).then_some(ms)
         };
         let all = futures_util::future::join_all((0..8000).step_by(50).map(&has_waited)).await;
@@ -146,17 +147,17 @@ async fn last_configuration_outlasts_the_store_and_a_restart() {
     });
     assert_eq!(name(answer), "a");
     rig.start(settings()).await;
-    assert_eq!(name(rig.ask("GET /", "").await), "503");
+    assert_eq!(rig.who("/", &[]).await, "503");
     rig.stop().await;
     rig.start(saving()).await;
-    assert_eq!(name(rig.ask("GET /", "").await), "a");
-    assert_eq!(name(rig.ask("GET /admin", "").await), "503");
-    assert!(rig.vctl(&["status"]).await.1.contains("the configuration may be outdated"));
+    assert_eq!(rig.who("/", &[]).await, "a");
+    assert_eq!(rig.who("/admin", &[]).await, "503");
+    assert!(rig.status().await.contains("the configuration may be outdated"));
     assert_eq!(rig.vctl(&["backend", "upsert", "-id", "x"]).await.0, Exit::Failure);
     rig.keys.set_reachable(true);
     rig.server(0, 9002).await;
     sleep(Duration::from_secs(6)).await;
-    assert_eq!(name(rig.ask("GET /", "").await), "b");
+    assert_eq!(rig.who("/", &[]).await, "b");
 }
 
 #[tokio::test(start_paused = true)]
@@ -180,12 +181,12 @@ async fn service_is_served_and_its_leaving_instance_is_used_to_the_end() {
         settle().await;
         rig.delete("/services/shop/1").await;
         assert_eq!(used().await, [true, true]);
-        assert_eq!(name(rig.ask("GET shop/", "").await), "b");
+        assert_eq!(rig.who("shop/", &[]).await, "b");
     });
     assert_eq!((name(answer), used().await), ("a".to_owned(), [false, true]));
     rig.vctl(&["auth", "upsert", "-f", "shop", "-id", "a", "-user", "u", "-pass", "secret"]).await;
     assert_eq!(rig.vctl(&["frontend", "rm", "-id", "shop"]).await.0, Exit::Failure);
-    assert_eq!(name(rig.ask("GET shop/", "").await), "401");
+    assert_eq!(rig.who("shop/", &[]).await, "401");
     assert!(
         !rig.vctl(&["frontend", "show", "-id", "shop", "-output", "json"])
             .await

@@ -12,7 +12,7 @@ use http_body_util::BodyExt as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, sleep};
 
-use super::{API, PROXY, Rig, at, echo, name, read, request, settings, settle};
+use super::{PROXY, Rig, at, echo, name, read, request, settings, settle};
 use crate::settings::Settings;
 use base::net::Net as _;
 
@@ -33,7 +33,7 @@ impl Rig {
     }
 
     async fn left_out(&self) -> usize {
-        let metrics = self.connect(API).await.unwrap().ask("GET /metrics", "").await.1;
+        let metrics = self.api("GET /metrics", "").await.1;
         metrics
             .lines()
             .filter(|line| line.starts_with("vulcand_server_up") && line.ends_with(" 0"))
@@ -120,8 +120,7 @@ async fn early_answer_to_an_upload_reaches_the_client() {
     assert!(rig.raw(asks).await.starts_with("HTTP/1.1 413"));
 
     rig.server(0, 9001).await;
-    let (mut io, began, mut interim) =
-        (rig.net.connect(&at(PROXY)).await.unwrap(), Instant::now(), [0; 12]);
+    let (mut io, began, mut interim) = (rig.dial(PROXY).await, Instant::now(), [0; 12]);
     io.write_all(asks.as_bytes()).await.unwrap();
     io.read_exact(&mut interim).await.unwrap();
     assert_eq!((&interim, began.elapsed().as_secs()), (b"HTTP/1.1 100", 0));

@@ -6,32 +6,33 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::{API, Rig, settings};
+use super::{Rig, sealing};
 use crate::report::{SERVING_PATH, Serving};
-use crate::settings::Settings;
 use base::clock::{Clock as _, SystemClock};
+use base::exit::Exit;
 use base::net::tls::{Subject, Validity, self_signed};
 use rpc::wire::report::Handshakes;
-
-pub(super) fn sealing(digit: &str) -> Settings {
-    Settings { seal_key: digit.repeat(64).parse().ok(), ..settings() }
-}
 
 impl Rig {
     pub(super) async fn add_host(&self, name: &str) {
         let subject = Subject { name: name.to_owned(), hosts: vec![name.to_owned()] };
         let issued = self_signed(&subject, Validity { from: SystemClock.now(), days: 90 }).unwrap();
+        let (exit, text) = self.upsert_host(name, &(issued.certificate + &issued.key)).await;
+        assert_eq!(exit, Exit::Ok, "{name}: {text}");
+    }
+
+    /// Runs `vctl host upsert` with one file that has the certificate and its key.
+    pub(super) async fn upsert_host(&self, name: &str, pem: &str) -> (Exit, String) {
         let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(&file, issued.certificate + &issued.key).unwrap();
-        let file = file.path().display();
-        self.must(&format!("host upsert -name {name} -cert {file} -privateKey {file}")).await;
+        std::fs::write(&file, pem).unwrap();
+        let path = file.path().to_str().unwrap();
+        self.vctl(&["host", "upsert", "-name", name, "-cert", path, "-privateKey", path]).await
     }
 
     /// Returns the report after the next round.
     async fn serving(&self) -> Serving {
         sleep(Duration::from_secs(1)).await;
-        let mut client = self.connect(API).await.unwrap();
-        serde_json::from_str(&client.ask(&format!("GET {SERVING_PATH}"), "").await.1).unwrap()
+        serde_json::from_str(&self.api(&format!("GET {SERVING_PATH}"), "").await.1).unwrap()
     }
 
     pub(super) async fn handshakes(&self) -> (usize, usize, String) {

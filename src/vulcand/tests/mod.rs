@@ -20,9 +20,10 @@ use http::{Request, Response};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::client::conn::http1::SendRequest;
+use hyper::client::conn::http2;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
@@ -112,6 +113,11 @@ pub(crate) fn settings() -> Settings {
         access_log: None,
         severity: "INFO",
     }
+}
+
+/// Returns settings with a seal key that repeats this digit.
+fn sealing(digit: &str) -> Settings {
+    Settings { seal_key: digit.repeat(64).parse().ok(), ..settings() }
 }
 
 /// Lets all tasks run until they wait: only then does the paused clock advance.
@@ -235,6 +241,10 @@ impl Rig {
         settle().await;
     }
 
+    async fn dial(&self, port: u16) -> Box<dyn Io> {
+        self.net.connect(&at(port)).await.unwrap()
+    }
+
     async fn connect(&self, port: u16) -> io::Result<Client> {
         Ok(self.speak(self.net.connect(&at(port)).await?).await)
     }
@@ -246,15 +256,25 @@ impl Rig {
         Client(sender)
     }
 
+    async fn speak_http2(&self, io: Box<dyn Io>) -> http2::SendRequest<Body> {
+        let (sender, driver) =
+            http2::handshake(TokioExecutor::new(), TokioIo::new(io)).await.unwrap();
+        self.tasks.spawn_short(async { drop(driver.await) });
+        sender
+    }
+
     /// Returns the status and the body for a request such as `GET /x`, on a new connection.
     async fn ask(&self, line: &str, body: &str) -> (u16, String) {
         self.connect(PROXY).await.unwrap().ask(line, body).await
     }
 
+    async fn api(&self, line: &str, body: &str) -> (u16, String) {
+        self.connect(API).await.unwrap().ask(line, body).await
+    }
+
     /// Sends bytes, and returns all that comes until the connection is closed.
     async fn raw(&self, text: &str) -> String {
-        let (mut reader, mut writer) =
-            tokio::io::split(self.net.connect(&at(PROXY)).await.unwrap());
+        let (mut reader, mut writer) = tokio::io::split(self.dial(PROXY).await);
         let mut answer = String::new();
         // The balancer may close the connection before it has read everything.
         let (_, read) =
@@ -281,11 +301,16 @@ impl Rig {
     async fn http2(&self) -> h2::client::SendRequest<Bytes> {
         let (sender, driver) = h2::client::Builder::new()
             .initial_connection_window_size(1 << 30)
-            .handshake(self.net.connect(&at(PROXY)).await.unwrap())
+            .handshake(self.dial(PROXY).await)
             .await
             .unwrap();
         self.tasks.spawn_short(async { drop(driver.await) });
         sender
+    }
+
+    /// Returns the output of `vctl status`.
+    async fn status(&self) -> String {
+        self.vctl(&["status"]).await.1
     }
 
     /// Runs `vctl` with words that have no spaces. It must succeed.

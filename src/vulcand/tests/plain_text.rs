@@ -2,8 +2,7 @@
 
 use serde_json::json;
 
-use super::handshakes::sealing;
-use super::{PROXY, Rig};
+use super::{PROXY, Rig, sealing};
 
 /// Login of `ada` with the password `secret`, and its header.
 const LOGIN: &str = r#"{"Type":"auth","Middleware":{"Username":"ada","Password":"secret"}}"#;

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 
-use super::{PROXY, Rig, at, read, request, settings, settle};
+use super::{PROXY, Rig, at, read, request, sealing, settings, settle};
 use crate::settings::Settings;
 use crate::wire::seal::{SealError, SealKey};
 use base::clock::{Clock as _, SystemClock, Timestamp};
@@ -43,21 +43,16 @@ fn box_of_the_original_opens_only_whole_and_with_its_key() {
 
 #[tokio::test(start_paused = true)]
 async fn each_name_gets_its_certificate_and_http2() {
-    let rig = Rig::with(Settings { seal_key: SEAL_KEY.parse().ok(), ..settings() }).await;
+    let rig = Rig::with(sealing("1")).await;
     rig.route(&[9001]).await;
     rig.vctl(&["listener", "upsert", "-id", "l", "-proto", "https", "-addr", "127.0.0.1:443"])
         .await;
-    let folder = tempfile::tempdir().unwrap();
     let mut trusted = Vec::new();
     for name in ["a.example", "*.b.example"] {
         let subject = Subject { name: name.to_owned(), hosts: vec![name.to_owned()] };
         let issued = self_signed(&subject, Validity { from: SystemClock.now(), days: 1 }).unwrap();
         trusted.push(CertificateDer::from_pem_slice(issued.certificate.as_bytes()).unwrap());
-        let file = folder.path().join("both.pem");
-        std::fs::write(&file, issued.certificate + &issued.key).unwrap();
-        let file = file.to_str().unwrap();
-        let added =
-            rig.vctl(&["host", "upsert", "-name", name, "-cert", file, "-privateKey", file]).await;
+        let added = rig.upsert_host(name, &(issued.certificate + &issued.key)).await;
         assert_eq!(added, (Exit::Ok, "OK: host added\n".to_owned()));
     }
     assert_eq!(rig.vctl(&["host", "upsert", "-name", "a.example"]).await.0, Exit::Ok);
@@ -66,17 +61,13 @@ async fn each_name_gets_its_certificate_and_http2() {
         authorities: Authorities::Known(trusted),
         ..Default::default()
     });
-    let secure =
-        async |name, alpn| tls.secure(rig.net.connect(&at(443)).await.unwrap(), name, alpn).await;
+    let secure = async |name, alpn| tls.secure(rig.dial(443).await, name, alpn).await;
     assert!(secure("other.example", Alpn::Unnamed).await.is_err());
     let (_, text) =
         rig.speak(secure("a.example", Alpn::Unnamed).await.unwrap()).await.ask("GET /", "").await;
     assert!(text.contains("x-forwarded-proto=https"), "{text}");
 
-    let io = TokioIo::new(secure("www.b.example", Alpn::Http2).await.unwrap());
-    let (mut sender, driver) =
-        hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await.unwrap();
-    rig.tasks.spawn_short(async { drop(driver.await) });
+    let mut sender = rig.speak_http2(secure("www.b.example", Alpn::Http2).await.unwrap()).await;
     let request =
         Request::post("https://www.b.example/slow").header("cookie", "a=1").header("cookie", "b=2");
     let (_, text) =
@@ -168,10 +159,8 @@ async fn grpc_passes_both_ways_with_its_trailers() {
 
 #[tokio::test(start_paused = true)]
 async fn certificate_serves_all_its_names_and_no_bad_one_replaces_it() {
-    let rig = Rig::with(Settings { seal_key: SEAL_KEY.parse().ok(), ..settings() }).await;
+    let rig = Rig::with(sealing("1")).await;
     rig.must("listener upsert -id l -proto https -addr 127.0.0.1:443").await;
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("both.pem");
     let upsert = async |host, names: &[&str], from| {
         let subject = Subject {
             name: "shop".to_owned(),
@@ -179,13 +168,8 @@ async fn certificate_serves_all_its_names_and_no_bad_one_replaces_it() {
         };
         let issued = self_signed(&subject, Validity { from, days: 90 }).unwrap();
         // As from an editor, and from `cat` of a file without a last line break.
-        std::fs::write(&file, format!("\u{feff}{}{}", issued.certificate.trim_end(), issued.key))
-            .unwrap();
-        let file = file.to_str().unwrap();
-        let said = rig
-            .vctl(&["host", "upsert", "-name", host, "-cert", file, "-privateKey", file])
-            .await
-            .1;
+        let pem = format!("\u{feff}{}{}", issued.certificate.trim_end(), issued.key);
+        let (_, said) = rig.upsert_host(host, &pem).await;
         (said, CertificateDer::from_pem_slice(issued.certificate.as_bytes()).unwrap())
     };
     let (now, long_ago) = (SystemClock.now(), Timestamp::from_secs(1 << 30));
@@ -200,7 +184,7 @@ async fn certificate_serves_all_its_names_and_no_bad_one_replaces_it() {
             .contains("is for wiki.example, and not")
     );
     upsert("old.example", &["old.example", "a.cdn.example"], long_ago).await;
-    let status = rig.vctl(&["status"]).await.1;
+    let status = rig.status().await;
     assert!(status.starts_with("host old.example: the certificate has expired"), "{status}");
     assert!(rig.must("certificate ls").await.contains("old.example      2004-"));
     let tls = ClientTls::new(ClientTlsOptions {
@@ -208,14 +192,13 @@ async fn certificate_serves_all_its_names_and_no_bad_one_replaces_it() {
         ..Default::default()
     });
     for name in ["shop.example", "a.cdn.example"] {
-        tls.secure(rig.net.connect(&at(443)).await.unwrap(), name, Alpn::Unnamed).await.unwrap();
+        tls.secure(rig.dial(443).await, name, Alpn::Unnamed).await.unwrap();
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn failed_order_is_named_and_waits_also_after_a_restart() {
-    let sealing = || Settings { seal_key: SEAL_KEY.parse().ok(), ..settings() };
-    let mut rig = Rig::with(sealing()).await;
+    let mut rig = Rig::with(sealing("1")).await;
     rig.route(&[9001]).await;
     rig.must("frontend upsert -id shop -b b -route Host(`shop.example`,`intranet`)").await;
     let auto =
@@ -235,7 +218,7 @@ async fn failed_order_is_named_and_waits_also_after_a_restart() {
     };
     let once = json!([["shop.example", 1], ["wiki.example", 1]]);
     assert_eq!(attempts(&rig).await, once);
-    let status = rig.vctl(&["status"]).await.1;
+    let status = rig.status().await;
     assert!(status.starts_with("shop.example has no certificate; cannot "), "{status}");
     // The other site goes on, and so does this one without TLS.
     assert_eq!(rig.connect(80).await.unwrap().ask("GET shop.example/", "").await.0, 200);
@@ -245,7 +228,7 @@ async fn failed_order_is_named_and_waits_also_after_a_restart() {
         rig.put(&format!("certificates/{name}"), &record.to_string()).await;
     }
     rig.stop().await;
-    rig.start(sealing()).await;
+    rig.start(sealing("1")).await;
     assert_eq!(attempts(&rig).await, once);
     rig.must("certificate retry -name wiki.example").await;
     assert_eq!(attempts(&rig).await, json!([["shop.example", 1], ["wiki.example", 2]]));
@@ -254,7 +237,7 @@ async fn failed_order_is_named_and_waits_also_after_a_restart() {
     rig.put(&format!("acme/accounts/{account}"), "{}").await;
     rig.must("certificate retry -name shop.example").await;
     attempts(&rig).await;
-    assert!(rig.vctl(&["status"]).await.1.contains("has another seal key than the account"));
+    assert!(rig.status().await.contains("has another seal key than the account"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::Value;
 use tokio::time::sleep;
 
-use super::{API, PROXY, Rig, read, request, settings, settle};
+use super::{PROXY, Rig, read, request, settings, settle};
 use crate::cli::{vctl, vulcand};
 use rpc::keys::{Keys as _, Write};
 
@@ -121,8 +121,7 @@ impl Rig {
             ["del", path] => self.delete(path.trim_end_matches("?recursive=true")).await,
             ["sleep", seconds] => sleep(Duration::from_secs_f64(seconds.parse().unwrap())).await,
             ["api", method, path, ref body @ ..] => {
-                let mut api = self.connect(API).await.unwrap();
-                let (status, text) = api.ask(&format!("{method} {path}"), &body.concat()).await;
+                let (status, text) = self.api(&format!("{method} {path}"), &body.concat()).await;
                 writeln!(output, "{text} {status}").unwrap();
             }
             ["get", url, ref options @ ..] => {
@@ -240,7 +239,7 @@ async fn recording_of_the_original_is_repeated() {
                 some => some + "[0]",
             },
             // In place of the log, whose wording is our own.
-            command if command.starts_with("grep ") => rig.vctl(&["status"]).await.1 + "[0]",
+            command if command.starts_with("grep ") => rig.status().await + "[0]",
             command => {
                 let (output, code) = rig.shell(command).await;
                 format!("{output}[{code}]")

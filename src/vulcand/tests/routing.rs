@@ -63,7 +63,7 @@ async fn owner_keeps_a_route_that_others_list_too() {
 
     rig.must("frontend upsert -id all -b wiki -route PathPrefix(`/`) -priority 1").await;
     assert_eq!(rig.who("shop/", &[]).await, "c");
-    let said = rig.vctl(&["status"]).await.1;
+    let said = rig.status().await;
     assert!(
         said.contains("frontend own: its requests go to the frontend all, which comes first\n"),
         "{said}"
@@ -159,9 +159,8 @@ async fn only_trusted_proxies_name_the_client() {
         ("127.0.0.0/8", "192.0.2.9:5000, 127.0.0.2", "a"),
         ("127.0.0.1/32", "192.0.2.9, 198.51.100.1", "403"),
     ] {
-        let rig =
-            Rig::with(Settings { trusted_proxies: vec![proxies.parse().unwrap()], ..settings() })
-                .await;
+        let trusted_proxies = vec![proxies.parse().unwrap()];
+        let rig = Rig::with(Settings { trusted_proxies, ..settings() }).await;
         rig.route(&[9001]).await;
         rig.must("ipauth upsert -f f -id office -address 192.0.2.0/24 -address ::1").await;
         assert_eq!(
