@@ -88,9 +88,10 @@ fn node(device: &Path) -> Option<PathBuf> {
 #[cfg(test)]
 pub(crate) mod tests {
     use std::assert_matches;
+    use std::sync::Arc;
 
     use super::*;
-    use base::disk::MemoryDisk;
+    use base::disk::{DiskFile, MemoryDisk};
     use base::host::MemoryHost;
     use base::random::Random;
 
@@ -100,6 +101,15 @@ pub(crate) mod tests {
         disk.create_folder(path.parent().unwrap()).unwrap();
         drop(disk.open(&path).unwrap());
         host.write(path.to_str().unwrap(), text.as_bytes());
+    }
+
+    /// Returns a file with this content, on a disk of its own in memory.
+    pub(crate) fn memory_file(content: &[u8]) -> Arc<dyn DiskFile> {
+        let disk = MemoryDisk::new(Random::seeded(1), 0);
+        disk.create_folder(Path::new("/d")).unwrap();
+        let file = disk.open(Path::new("/d/file")).unwrap();
+        file.write_at(0, content).unwrap();
+        file
     }
 
     #[test]

@@ -158,18 +158,14 @@ pub(crate) fn create(disk: &dyn DiskFile, bytes: u64, labels: &[&str]) {
 #[cfg(test)]
 mod tests {
     use std::assert_matches;
-    use std::path::Path;
 
     use super::*;
-    use base::disk::{Disk as _, MemoryDisk};
-    use base::random::Random;
+    use crate::engine::devices::tests::memory_file;
 
     const BYTES: u64 = 1 << 20;
 
     fn disk() -> std::sync::Arc<dyn DiskFile> {
-        let disk = MemoryDisk::new(Random::seeded(1), 0);
-        disk.create_folder(Path::new("/dev")).unwrap();
-        let disk = disk.open(Path::new("/dev/sda")).unwrap();
+        let disk = memory_file(&[]);
         create(&*disk, BYTES, &["USR-A", "USR-B"]);
         disk
     }

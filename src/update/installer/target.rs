@@ -166,7 +166,7 @@ pub fn partition_table(disk: &dyn DiskFile) -> Vec<gpt::Partition> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::devices::tests::put_attribute;
+    use crate::engine::devices::tests::{memory_file, put_attribute};
     use base::disk::MemoryDisk;
     use base::host::MemoryHost;
     use base::random::Random;
@@ -202,10 +202,7 @@ mod tests {
 
     #[test]
     fn signatures_at_the_ends_of_partitions_are_erased() {
-        let memory = MemoryDisk::new(Random::seeded(1), 0);
-        memory.create_folder("/d".as_ref()).unwrap();
-        let disk = memory.open("/d/disk".as_ref()).unwrap();
-        disk.write_at(0, &vec![1; 8 << 20]).unwrap();
+        let disk = memory_file(&vec![1; 8 << 20]);
         let (device, model, partitions) = Default::default();
         let places = vec![2 << 20..5 << 20, 7 << 20..9 << 20];
         Target { device, bytes: 8 << 20, model, partitions, places }

@@ -226,25 +226,15 @@ impl Read for SourceReader<'_> {
 #[cfg(test)]
 mod tests {
     use std::assert_matches;
-    use std::sync::Arc;
 
     use super::*;
+    use crate::engine::devices::tests::memory_file;
     use crate::engine::partition_table;
     use crate::engine::source::FileSource;
     use crate::wire::payload::key::tests::pair;
-    use base::disk::{Disk as _, MemoryDisk};
-    use base::random::Random;
-
-    fn file(disk: &MemoryDisk, name: &str, content: &[u8]) -> Arc<dyn DiskFile> {
-        disk.create_folder("/d".as_ref()).unwrap();
-        let file = disk.open(format!("/d/{name}").as_ref()).unwrap();
-        file.write_at(0, content).unwrap();
-        file
-    }
 
     fn image() -> Vec<u8> {
-        let disk = MemoryDisk::new(Random::seeded(1), 0);
-        let image = file(&disk, "image", &[]);
+        let image = memory_file(&[]);
         partition_table::create(&*image, 3 << 20, &["USR-A"]);
         image.write_at(2 << 20, b"data").unwrap();
         let mut bytes = vec![0; 3 << 20];
@@ -253,19 +243,12 @@ mod tests {
     }
 
     fn written(image: &[u8], secret: u8) -> Result<Vec<u8>, ImageError> {
-        let disk = MemoryDisk::new(Random::seeded(1), 0);
-        let target = file(&disk, "target", &vec![7; 4 << 20]);
-        let mut source = FileSource::new(file(&disk, "image", image));
+        let target = memory_file(&vec![7; 4 << 20]);
+        let mut source = FileSource::new(memory_file(image));
         let signature = pair(secret).0.sign(&Sha256::digest(image));
-        let (_, keys) = pair(1);
-        let verdict = verify(
-            &mut source,
-            Some(&Proof::Signature(keys.clone(), signature)),
-            4 << 20,
-            &mut |_| {},
-        );
-        let result =
-            write(&mut source, Some(&Proof::Signature(keys, signature)), &*target, &mut |_| {});
+        let proof = Proof::Signature(pair(1).1, signature);
+        let verdict = verify(&mut source, Some(&proof), 4 << 20, &mut |_| {});
+        let result = write(&mut source, Some(&proof), &*target, &mut |_| {});
         assert_eq!(format!("{verdict:?}"), format!("{result:?}"), "it fails only after erasing");
         let mut bytes = vec![0; 3 << 20];
         target.read_at(0, &mut bytes).unwrap();
