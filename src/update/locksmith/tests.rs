@@ -92,6 +92,12 @@ impl Cluster {
             result = steps => result,
         }
     }
+
+    /// Runs the daemon of a machine with 1.0.0 until it reboots.
+    async fn until_reboot(&self, id: &str, machine: &MemoryMachine) {
+        let daemon = self.daemon(id, 1, "1.0.0", machine);
+        self.during(daemon, machine.wait(|state| state.restarts == 1)).await;
+    }
 }
 
 fn machine(update: Option<&str>) -> MemoryMachine {
@@ -112,8 +118,7 @@ async fn machines_restart_one_after_the_other() {
         let (cluster, begun) = (cluster.clone(), begun.clone());
         tasks.spawn_short(async move {
             let here = machine(Some("2.0.0"));
-            let daemon = cluster.daemon(id, 1, "1.0.0", &here);
-            cluster.during(daemon, here.wait(|state| state.restarts == 1)).await;
+            cluster.until_reboot(id, &here).await;
             begun.send((id, cluster.holders().await)).await.unwrap();
             sleep(Duration::from_secs(40)).await;
             let here = MemoryMachine::default();
@@ -144,8 +149,7 @@ async fn machine_that_falls_back_stops_the_others() {
     let cluster = Cluster::new();
     cluster.lock().set_max(2).await.unwrap();
     let first = machine(Some("2.0.0"));
-    let daemon = cluster.daemon("a", 1, "1.0.0", &first);
-    cluster.during(daemon, first.wait(|state| state.restarts == 1)).await;
+    cluster.until_reboot("a", &first).await;
     let back = machine(None);
     back.change(|state| state.failure = "2.0.0: health check web failed".to_owned());
     let other = machine(Some("2.0.0"));
@@ -163,8 +167,7 @@ async fn machine_that_falls_back_stops_the_others() {
     assert_eq!(holder.problem, "is back with 1.0.0 instead of 2.0.0: health check web failed");
     // After a repair by hand the others go on.
     cluster.lock().unlock("a").await.unwrap();
-    let daemon = cluster.daemon("b", 1, "1.0.0", &other);
-    cluster.during(daemon, other.wait(|state| state.restarts == 1)).await;
+    cluster.until_reboot("b", &other).await;
 }
 
 #[tokio::test(start_paused = true)]
