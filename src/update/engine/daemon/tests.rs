@@ -307,26 +307,24 @@ async fn refusals_have_their_codes() {
     let (old, new) = systems();
     let good = payload(&new, &[]);
     let mut machine = Machine::new(&old);
-    let check = |machine: &Machine, code: u32, reason: &str| {
-        let (status, heard) = tokio::task::block_in_place(|| {
-            tokio::runtime::Handle::current().block_on(machine.update(Order::default()))
-        });
+    let check = async |machine: &Machine, code: u32, reason: &str| {
+        let (status, heard) = machine.update(Order::default()).await;
         assert_eq!((status.operation, &*status.failure), (Operation::Idle, reason));
         assert_eq!(heard.last().unwrap(), &format!("3/0 code {code}"));
     };
     machine.offer("0.9.0", good.clone());
-    check(&machine, 35, "the server offers 0.9.0, which is older than 1.0.0");
+    check(&machine, 35, "the server offers 0.9.0, which is older than 1.0.0").await;
     machine.offer("2.0.1", good.clone());
-    check(&machine, 12, "the update has version 2.0.0, but the server announced 2.0.1");
+    check(&machine, 12, "the update has version 2.0.0, but the server announced 2.0.1").await;
     let mut changed = good.clone();
     changed[100] ^= 1;
     machine.offer("2.0.0", changed);
-    check(&machine, 18, "the update is not signed with a key that this machine trusts");
+    check(&machine, 18, "the update is not signed with a key that this machine trusts").await;
     machine.host.write("/etc/coreos/update-payload-key.pub.pem", b"");
     machine.offer("2.0.0", good);
     let reason = "cannot use the keys for updates in `/etc/coreos/update-payload-key.pub.pem`: \
                   it has no `PUBLIC KEY`";
-    check(&machine, 18, reason);
+    check(&machine, 18, reason).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
