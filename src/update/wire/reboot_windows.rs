@@ -197,82 +197,43 @@ mod tests {
         Timestamp::from_secs(moment.as_second().try_into().unwrap())
     }
 
-    /// Checks the window of a time: its beginning, its end, and if the time is in it.
-    fn check(windows: &Windows, now: &str, start: &str, end: &str, is_inside: bool) {
-        let span = windows.next(time(now)).unwrap();
-        assert_eq!([span.start, span.end], [time(start), time(end)], "{now}");
-        assert_eq!(span.contains(time(now)), is_inside, "{now}");
+    /// Returns a check of the window of a time: its beginning, its end, and if the time is in it.
+    fn checker(starts: &str, lengths: &str) -> impl Fn(&str, &str, &str, bool) {
+        let windows = windows(starts, lengths);
+        move |now, start, end, is_inside| {
+            let span = windows.next(time(now)).unwrap();
+            assert_eq!([span.start, span.end], [time(start), time(end)], "{now}");
+            assert_eq!(span.contains(time(now)), is_inside, "{now}");
+        }
     }
 
     #[test]
     fn window_repeats_daily_or_weekly() {
-        let daily = windows("23:30", "1h");
-        check(
-            &daily,
-            "2026-07-01T12:00:00Z",
-            "2026-07-01T21:30:00Z",
-            "2026-07-01T22:30:00Z",
-            false,
-        );
-        check(&daily, "2026-07-01T22:29:59Z", "2026-07-01T21:30:00Z", "2026-07-01T22:30:00Z", true);
-        check(
-            &daily,
-            "2026-07-01T22:30:00Z",
-            "2026-07-02T21:30:00Z",
-            "2026-07-02T22:30:00Z",
-            false,
-        );
+        let daily = checker("23:30", "1h");
+        daily("2026-07-01T12:00:00Z", "2026-07-01T21:30:00Z", "2026-07-01T22:30:00Z", false);
+        daily("2026-07-01T22:29:59Z", "2026-07-01T21:30:00Z", "2026-07-01T22:30:00Z", true);
+        daily("2026-07-01T22:30:00Z", "2026-07-02T21:30:00Z", "2026-07-02T22:30:00Z", false);
         // 2026-07-01 is a Wednesday.
-        let weekly = windows("Tue 04:00", "30h");
-        check(
-            &weekly,
-            "2026-07-01T07:59:59Z",
-            "2026-06-30T02:00:00Z",
-            "2026-07-01T08:00:00Z",
-            true,
-        );
-        check(
-            &weekly,
-            "2026-07-01T08:00:00Z",
-            "2026-07-07T02:00:00Z",
-            "2026-07-08T08:00:00Z",
-            false,
-        );
+        let weekly = checker("Tue 04:00", "30h");
+        weekly("2026-07-01T07:59:59Z", "2026-06-30T02:00:00Z", "2026-07-01T08:00:00Z", true);
+        weekly("2026-07-01T08:00:00Z", "2026-07-07T02:00:00Z", "2026-07-08T08:00:00Z", false);
         assert_eq!(windows("", "").next(time("2026-07-01T12:00:00Z")), None);
     }
 
     #[test]
     fn first_of_several_windows_counts() {
-        let both = windows("Thursday 4:00, sun 22:00", "1h, 3h");
-        check(&both, "2026-07-01T12:00:00Z", "2026-07-02T02:00:00Z", "2026-07-02T03:00:00Z", false);
-        check(&both, "2026-07-03T12:00:00Z", "2026-07-05T20:00:00Z", "2026-07-05T23:00:00Z", false);
+        let both = checker("Thursday 4:00, sun 22:00", "1h, 3h");
+        both("2026-07-01T12:00:00Z", "2026-07-02T02:00:00Z", "2026-07-02T03:00:00Z", false);
+        both("2026-07-03T12:00:00Z", "2026-07-05T20:00:00Z", "2026-07-05T23:00:00Z", false);
     }
 
     #[test]
     fn window_exists_on_the_days_of_clock_changes() {
-        let night = windows("Sun 02:30", "1h");
+        let night = checker("Sun 02:30", "1h");
         // There is no 02:30 on 2026-03-29, and two on 2026-10-25.
-        check(
-            &night,
-            "2026-03-28T12:00:00Z",
-            "2026-03-29T01:30:00Z",
-            "2026-03-29T02:30:00Z",
-            false,
-        );
-        check(
-            &night,
-            "2026-10-24T12:00:00Z",
-            "2026-10-25T00:30:00Z",
-            "2026-10-25T01:30:00Z",
-            false,
-        );
-        check(
-            &night,
-            "2026-10-25T01:30:00Z",
-            "2026-11-01T01:30:00Z",
-            "2026-11-01T02:30:00Z",
-            false,
-        );
+        night("2026-03-28T12:00:00Z", "2026-03-29T01:30:00Z", "2026-03-29T02:30:00Z", false);
+        night("2026-10-24T12:00:00Z", "2026-10-25T00:30:00Z", "2026-10-25T01:30:00Z", false);
+        night("2026-10-25T01:30:00Z", "2026-11-01T01:30:00Z", "2026-11-01T02:30:00Z", false);
     }
 
     #[test]
