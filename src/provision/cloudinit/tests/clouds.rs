@@ -207,14 +207,13 @@ async fn single_metadata_document_may_be_damaged() {
 #[tokio::test(start_paused = true)]
 async fn azure_agent_provides_user_data_and_addresses() {
     let mut lab = Lab::new();
-    let folder = lab.folder.path().join("waagent");
-    fs::create_dir(&folder).unwrap();
-    fs::write(folder.join("CustomData"), CONFIG.unwrap().1).unwrap();
+    lab.put("/waagent/CustomData", CONFIG.unwrap().1);
     let xml = "<SharedConfig><Incarnation instance='a'/><Instances><Instance id='a' \
         address='10.0.0.5'><Endpoint loadBalancedPublicAddress='192.0.2.5:22'/></Instance>\
         </Instances></SharedConfig>";
-    fs::write(folder.join("SharedConfig.xml"), xml).unwrap();
-    fs::write(folder.join("provisioned"), "").unwrap();
+    lab.put("/waagent/SharedConfig.xml", xml);
+    lab.put("/waagent/provisioned", "");
+    let folder = lab.at("/waagent");
     assert_eq!(split(lab.run(vec![Source::Waagent(folder)]).await.unwrap()), NOTHING);
     assert_eq!(lab.text("/etc/at"), "192.0.2.5 10.0.0.5");
 }

@@ -21,9 +21,8 @@ async fn plan(lab: &Lab, config: &str) -> (String, usize) {
 #[tokio::test(start_paused = true)]
 async fn preview_has_every_change_and_makes_none() {
     let lab = Lab::new().with_programs().ships(&["a.service"]);
-    fs::create_dir(lab.at("/etc")).unwrap();
     for (path, text) in [("/etc/motd", "one\ntwo\n"), ("/etc/mode", "same")] {
-        fs::write(lab.at(path), text).unwrap();
+        lab.put(path, text);
         fs::set_permissions(lab.at(path), fs::Permissions::from_mode(0o644)).unwrap();
     }
     let config = format!(

@@ -200,7 +200,7 @@ async fn damaged_user_data_still_installs_name_and_keys() {
         let drive = lab.drive(Some(""), Some(&metadata));
         // Latin-1 has one byte for each of these characters.
         let bytes: Vec<u8> = user_data.chars().map(|c| u8::try_from(c).unwrap()).collect();
-        fs::write(lab.folder.path().join("drive/openstack/latest/user_data"), bytes).unwrap();
+        lab.put("/drive/openstack/latest/user_data", bytes);
         let (refused, failures) = split(lab.run(vec![drive]).await.unwrap());
         let refused = refused.unwrap();
         assert!(refused.contains(expected), "{refused}");
@@ -447,9 +447,7 @@ async fn file_with_an_unknown_owner_is_refused() {
 #[tokio::test(start_paused = true)]
 async fn shipped_update_conf_is_the_base() {
     let mut lab = Lab::new().ships(&["update-engine.service"]);
-    let shipped = lab.at("/usr/share/coreos/update.conf");
-    fs::create_dir_all(shipped.parent().unwrap()).unwrap();
-    fs::write(&shipped, "GROUP=alpha\nSERVER=http://shipped/\n").unwrap();
+    lab.put("/usr/share/coreos/update.conf", "GROUP=alpha\nSERVER=http://shipped/\n");
     let config = b"#cloud-config\ncoreos: {update: {group: beta}}\n";
     assert_eq!(lab.apply(config).await, NOTHING);
     let expected = "GROUP=beta\nSERVER=http://shipped/\n";

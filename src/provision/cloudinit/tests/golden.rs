@@ -101,11 +101,9 @@ fn machine(config: &str) -> Lab {
         host.write("/etc/passwd", &users);
         Ok(ProgramOutput { code: Some(0), ..ProgramOutput::default() })
     });
-    let shipped = lab.at("/usr/share/coreos/update.conf");
-    fs::create_dir_all(shipped.parent().unwrap()).unwrap();
-    fs::write(shipped, "GROUP=stable\n").unwrap();
+    lab.put("/usr/share/coreos/update.conf", "GROUP=stable\n");
     // A file in place of a directory makes writes fail, even for root.
-    fs::write(lab.at("/usr/local"), "").unwrap();
+    lab.put("/usr/local", "");
     let suffixes = [".service", ".socket", ".mount"];
     let words = config.split([' ', ',', '"', '\n', '{', '}']);
     let named = words.filter(|word| suffixes.iter().any(|suffix| word.ends_with(suffix)));
@@ -182,26 +180,20 @@ fn without_chance(text: &str, lab: &Lab) -> String {
 }
 
 fn files(lab: &Lab) -> Vec<String> {
-    let mut folders = vec![lab.folder.path().to_owned()];
     let mut files = BTreeMap::new();
     let mut links = BTreeMap::new();
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(folder).unwrap() {
-            let path = entry.unwrap().path();
-            let there = Path::new("/").join(path.strip_prefix(lab.folder.path()).unwrap());
-            let there = without_chance(&there.display().to_string(), lab);
-            if OURS_ALONE.iter().any(|start| there.starts_with(start)) {
-                continue;
-            }
-            if let Ok(target) = fs::read_link(&path) {
-                links.insert(there.clone(), format!("link {there} -> {}", target.display()));
-            } else if path.is_dir() {
-                folders.push(path);
-            } else if there != "/user-data" && !there.starts_with("/usr/") {
-                let text = shown(&fs::read(&path).unwrap(), lab);
-                let mode = fs::metadata(&path).unwrap().permissions().mode() & 0o7777;
-                files.insert(there.clone(), format!("file {mode:04o} {there}{text}"));
-            }
+    for path in lab.files() {
+        let there = Path::new("/").join(path.strip_prefix(lab.folder.path()).unwrap());
+        let there = without_chance(&there.display().to_string(), lab);
+        if OURS_ALONE.iter().any(|start| there.starts_with(start)) {
+            continue;
+        }
+        if let Ok(target) = fs::read_link(&path) {
+            links.insert(there.clone(), format!("link {there} -> {}", target.display()));
+        } else if there != "/user-data" && !there.starts_with("/usr/") {
+            let text = shown(&fs::read(&path).unwrap(), lab);
+            let mode = fs::metadata(&path).unwrap().permissions().mode() & 0o7777;
+            files.insert(there.clone(), format!("file {mode:04o} {there}{text}"));
         }
     }
     files.into_values().chain(links.into_values()).collect()

@@ -35,14 +35,9 @@ fn lab(answers: &[(&str, &[MockResponse])]) -> Lab {
         requests.iter().zip(answers).map(|(request, (_, row))| (&**request, *row)).collect();
     all.push(("*", &[Some((404, ""))]));
     let lab = Lab::with_network(&all).with_programs().ships(&["systemd-networkd.service"]);
-    put(&lab, &[("/sys/class/net/ens3/address", MAC), ("/sys/class/net/ens3/device", "")]);
+    lab.put("/sys/class/net/ens3/address", MAC);
+    lab.put("/sys/class/net/ens3/device", "");
     lab
-}
-
-fn put(lab: &Lab, files: &[(&str, &str)]) {
-    for (path, text) in files {
-        lab.put(path, text);
-    }
 }
 
 fn service(cloud: Cloud) -> Source {
@@ -98,14 +93,9 @@ async fn owner_keeps_key_and_name_in_either_order() {
 async fn drives_that_disagree_are_named() {
     let mut lab = lab(&[]);
     let links = "/run/udev/links/disk\\x2fby-label\\x2fcidata";
-    put(
-        &lab,
-        &[
-            ("/cidata/meta-data", "local-hostname: two"),
-            (&format!("{links}/b8:0"), ""),
-            (&format!("{links}/b8:16"), ""),
-        ],
-    );
+    lab.put("/cidata/meta-data", "local-hostname: two");
+    lab.put(&format!("{links}/b8:0"), "");
+    lab.put(&format!("{links}/b8:16"), "");
     let first = lab.drive(None, Some(r#"{"hostname": "one"}"#));
     let second = Source::NoCloud(lab.at("/cidata"));
     assert_eq!(boot(&mut lab, first).await, NOTHING);
@@ -130,15 +120,9 @@ async fn cidata_sets_up_the_network_of_cards_that_exist() {
              gateway4: 192.0.2.1}}}}"
         );
         let data = format!("instance-id: a\nlocal-hostname: web\npublic-keys: [{ED25519}]");
-        let config = CONFIG.replace("$public_ipv4 ", "");
-        put(
-            &lab,
-            &[
-                ("/cidata/user-data", &config),
-                ("/cidata/meta-data", &data),
-                ("/cidata/network-config", &network),
-            ],
-        );
+        lab.put("/cidata/user-data", CONFIG.replace("$public_ipv4 ", ""));
+        lab.put("/cidata/meta-data", data);
+        lab.put("/cidata/network-config", network);
         let drive = Source::NoCloud(lab.at("/cidata"));
         let (_, failed) = boot(&mut lab, drive).await;
         let sentence = format!(
@@ -169,15 +153,9 @@ async fn drive_of_digitalocean_has_both_addresses() {
         r#"{{"hostname": "web", "interfaces": {{"public": {}, "private": {private}}}}}"#,
         card("192.0.2.5")
     );
-    let second = MAC.replace(":01", ":02");
-    put(
-        &lab,
-        &[
-            ("/drive/digitalocean_meta_data.json", &droplet),
-            ("/sys/class/net/ens4/address", &second),
-            ("/sys/class/net/ens4/device", ""),
-        ],
-    );
+    lab.put("/drive/digitalocean_meta_data.json", droplet);
+    lab.put("/sys/class/net/ens4/address", MAC.replace(":01", ":02"));
+    lab.put("/sys/class/net/ens4/device", "");
     let drive = lab.drive(Some(CONFIG), Some("{}"));
     assert_eq!(boot(&mut lab, drive).await, NOTHING);
     assert_eq!(lab.text("/etc/at"), "192.0.2.5 10.132.0.5");
@@ -241,7 +219,7 @@ async fn azure_hears_ready_and_the_custom_data_outlasts_the_cd() {
         (&format!("machine?comp=goalstate {HEADERS}"), &[ok(goal)]),
         (&report, &[Some((500, "")), ok("")]),
     ]);
-    put(&lab, &[("/dev/sr0", "")]);
+    lab.put("/dev/sr0", "");
     let root = lab.machine().root;
     let ended = || Ok(ProgramOutput { code: Some(0), ..ProgramOutput::default() });
     lab.host.install("umount", move |_| ended());
@@ -291,13 +269,8 @@ async fn guestinfo_and_fw_cfg_have_user_data() {
         ("web".into(), vec![ED25519.into()])
     );
     assert_eq!(lab.text("/etc/at"), "192.0.2.5 192.0.2.5");
-    put(
-        &lab,
-        &[(
-            "/sys/firmware/qemu_fw_cfg/by_name/opt/com.coreos/config/raw",
-            "#cloud-config\nhostname: passed",
-        )],
-    );
+    let passed = "/sys/firmware/qemu_fw_cfg/by_name/opt/com.coreos/config/raw";
+    lab.put(passed, "#cloud-config\nhostname: passed");
     assert_eq!(boot(&mut lab, Source::FwCfg).await, NOTHING);
     assert_eq!(lab.host.hostname().unwrap(), "passed");
 }

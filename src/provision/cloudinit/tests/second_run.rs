@@ -10,20 +10,11 @@ use crate::wire::ssh_keys::tests::{ED25519, OTHER};
 
 /// Returns inode and modification time of each file and link. A write changes both.
 fn files(lab: &Lab) -> BTreeMap<PathBuf, (u64, i64, i64)> {
-    let mut folders = vec![lab.folder.path().to_owned()];
-    let mut found = BTreeMap::new();
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(folder).unwrap() {
-            let path = entry.unwrap().path();
-            let what = fs::symlink_metadata(&path).unwrap();
-            if what.is_dir() {
-                folders.push(path);
-            } else if !path.ends_with("user-data") {
-                found.insert(path, (what.ino(), what.mtime(), what.mtime_nsec()));
-            }
-        }
-    }
-    found
+    let stamped = |path: PathBuf| {
+        let what = fs::symlink_metadata(&path).unwrap();
+        (path, (what.ino(), what.mtime(), what.mtime_nsec()))
+    };
+    lab.files().into_iter().filter(|path| !path.ends_with("user-data")).map(stamped).collect()
 }
 
 #[tokio::test(start_paused = true)]
