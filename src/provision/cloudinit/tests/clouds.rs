@@ -9,7 +9,6 @@ use crate::cloudinit::run::run;
 use crate::cloudinit::sources::{Cloud, Source};
 use crate::wire::network::NetworkKind;
 use crate::wire::ssh_keys::tests::{ED25519, OTHER};
-use base::host::Host as _;
 use base::tasks::thread;
 
 /// Response to all other requests.
@@ -23,8 +22,8 @@ const CONFIG: MockResponse = Some((
 /// URL of each mock.
 const MOCK: &str = "http://127.0.0.1:1/";
 
-fn service(cloud: Cloud) -> Vec<Source> {
-    vec![Source::Service(cloud, MOCK.to_owned())]
+fn service(cloud: Cloud) -> Source {
+    Source::Service(cloud, MOCK.to_owned())
 }
 
 /// Returns the keys that were installed for `core`.
@@ -75,8 +74,8 @@ async fn ec2_token_is_optional() {
         ("", None),
     ] {
         let mut lab = lab(&ec2(token), &[(question, &[reply])]);
-        assert_eq!(split(lab.run(service(Cloud::Ec2)).await.unwrap()), NOTHING, "{reply:?}");
-        assert_eq!(lab.host.hostname().unwrap(), "ip-10-0-0-5.example");
+        assert_eq!(lab.apply_from(service(Cloud::Ec2)).await, NOTHING, "{reply:?}");
+        assert_eq!(lab.hostname(), "ip-10-0-0-5.example");
         assert_eq!(keys(&lab), [ED25519, OTHER]);
         assert_eq!(lab.text("/etc/at"), "192.0.2.5 10.0.0.5");
         let environment = lab.text("/etc/environment");
@@ -95,7 +94,7 @@ async fn failed_part_of_metadata_does_not_affect_the_rest() {
         (Some((302, hostname)), "`http://127.0.0.1:1/2009-04-04/meta-data/hostname` redirects to"),
     ] {
         let mut lab = lab(&ec2(""), &[(hostname, &[answer]), (first_key, &[answer])]);
-        let (refused, failures) = split(lab.run(service(Cloud::Ec2)).await.unwrap());
+        let (refused, failures) = lab.apply_from(service(Cloud::Ec2)).await;
         assert_eq!(refused, None);
         let named = failures.iter().all(|failure| failure.starts_with(why));
         assert!(named && failures.is_empty() == why.is_empty(), "{failures:?}");
@@ -109,10 +108,10 @@ async fn keys_are_installed_without_readable_user_data() {
     let user_data = "http://127.0.0.1:1/2009-04-04/user-data";
     for answer in [Some((503, "")), SILENCE, Some((200, "\u{1}\u{2}"))] {
         let mut lab = lab(&ec2(""), &[(user_data, &[answer])]);
-        let (refused, _) = split(lab.run(service(Cloud::Ec2)).await.unwrap());
+        let (refused, _) = lab.apply_from(service(Cloud::Ec2)).await;
         assert!(refused.is_some(), "{answer:?}");
         assert_eq!(keys(&lab), [ED25519, OTHER]);
-        assert_eq!(lab.host.hostname().unwrap(), "ip-10-0-0-5.example");
+        assert_eq!(lab.hostname(), "ip-10-0-0-5.example");
     }
 }
 
@@ -137,8 +136,8 @@ async fn google_instance_may_block_the_keys_of_its_project() {
         let named =
             |(url, text)| (format!("{url} metadata-flavor: Google"), vec![Some((200, text))]);
         let mut lab = lab(&answers.map(named), &[]);
-        assert_eq!(split(lab.run(service(Cloud::Google)).await.unwrap()), NOTHING);
-        assert_eq!(lab.host.hostname().unwrap(), "web.c.example.internal");
+        assert_eq!(lab.apply_from(service(Cloud::Google)).await, NOTHING);
+        assert_eq!(lab.hostname(), "web.c.example.internal");
         assert_eq!(keys(&lab), expected);
         assert_eq!(lab.text("/etc/at"), "192.0.2.5 10.0.0.5");
     }
@@ -164,7 +163,7 @@ async fn os_login_leaves_only_keys_that_are_installed() {
         let mut lab = lab(&answers.map(named), &[]);
         lab.host.write("/etc/passwd", b"core:x:500:500::/home/core:/bin/sh\n");
         lab.put("/home/core/.ssh/authorized_keys", installed);
-        assert_eq!(split(lab.run(service(Cloud::Google)).await.unwrap()), NOTHING);
+        assert_eq!(lab.apply_from(service(Cloud::Google)).await, NOTHING);
         assert_eq!(keys(&lab), expected);
     }
 }
@@ -188,8 +187,8 @@ async fn single_metadata_document_may_be_damaged() {
             (format!("{MOCK}{user_data}"), vec![CONFIG]),
         ];
         let mut there = lab(&whole, &[]);
-        assert_eq!(split(there.run(service(cloud)).await.unwrap()), NOTHING);
-        assert_eq!(there.host.hostname().unwrap(), "web");
+        assert_eq!(there.apply_from(service(cloud)).await, NOTHING);
+        assert_eq!(there.hostname(), "web");
         assert_eq!(keys(&there), [ED25519]);
         assert_eq!(there.text("/etc/at"), "192.0.2.5 10.0.0.5");
 
@@ -197,7 +196,7 @@ async fn single_metadata_document_may_be_damaged() {
         let torn = (format!("{MOCK}{document}"), vec![Some((200, &json[..40]))]);
         let [root, _, user_data] = whole;
         let mut torn = lab(&[root, torn, user_data], &[]);
-        let (refused, failures) = split(torn.run(service(cloud)).await.unwrap());
+        let (refused, failures) = torn.apply_from(service(cloud)).await;
         assert_eq!(refused, None);
         let said = format!("cannot use `{MOCK}{document}`: the metadata is not the JSON that ");
         assert!(failures[0].starts_with(&said), "{failures:?}");
@@ -214,7 +213,7 @@ async fn azure_agent_provides_user_data_and_addresses() {
     lab.put("/waagent/SharedConfig.xml", xml);
     lab.put("/waagent/provisioned", "");
     let folder = lab.at("/waagent");
-    assert_eq!(split(lab.run(vec![Source::Waagent(folder)]).await.unwrap()), NOTHING);
+    assert_eq!(lab.apply_from(Source::Waagent(folder)).await, NOTHING);
     assert_eq!(lab.text("/etc/at"), "192.0.2.5 10.0.0.5");
 }
 
@@ -232,8 +231,8 @@ async fn vmware_provides_variables_or_an_ovf_file() {
     let mut lab = Lab::new();
     let text = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
     lab.host.set_guestinfo(variables.map(text).into());
-    assert_eq!(split(lab.run(vec![Source::Guestinfo]).await.unwrap()), NOTHING);
-    assert_eq!(lab.host.hostname().unwrap(), "web");
+    assert_eq!(lab.apply_from(Source::Guestinfo).await, NOTHING);
+    assert_eq!(lab.hostname(), "web");
     assert_eq!(lab.text("/etc/at"), "192.0.2.5 10.0.0.5");
 
     let answers: &[MockResponse] = &[Some((200, "#cloud-config\nhostname: by-url\n"))];
@@ -242,8 +241,8 @@ async fn vmware_provides_variables_or_an_ovf_file() {
     let xml = "<Environment><PropertySection><Property oe:key='guestinfo.coreos.config.url' \
         oe:value='http://127.0.0.1:1/config'/></PropertySection></Environment>";
     fs::write(&path, xml).unwrap();
-    assert_eq!(split(lab.run(vec![Source::OvfEnvironment(path)]).await.unwrap()), NOTHING);
-    assert_eq!(lab.host.hostname().unwrap(), "by-url");
+    assert_eq!(lab.apply_from(Source::OvfEnvironment(path)).await, NOTHING);
+    assert_eq!(lab.hostname(), "by-url");
 }
 
 #[tokio::test(start_paused = true)]
@@ -265,7 +264,7 @@ async fn network_comes_up_before_the_download() {
     assert_eq!(lab.systemd.log()[0], "restart systemd-networkd.service");
     let file = lab.text("/run/systemd/network/00-eth0.network");
     assert!(file.contains("Address=10.0.0.5/24"), "{file}");
-    assert_eq!(lab.host.hostname().unwrap(), "by-url");
+    assert_eq!(lab.hostname(), "by-url");
 
     let restarts = || lab.systemd.log().iter().filter(|call| call.starts_with("restart")).count();
     let mut console = Vec::new();
@@ -325,9 +324,9 @@ async fn cloudsigma_sends_its_context_over_a_serial_port() {
         hypervisor.write_all(format!("{context}\u{4}").as_bytes()).unwrap();
         hypervisor
     });
-    assert_eq!(split(lab.run(vec![Source::CloudSigma]).await.unwrap()), NOTHING);
+    assert_eq!(lab.apply_from(Source::CloudSigma).await, NOTHING);
     answering.unwrap().join().unwrap();
-    assert_eq!(lab.host.hostname().unwrap(), "web");
+    assert_eq!(lab.hostname(), "web");
     assert_eq!(keys(&lab), [ED25519]);
     assert_eq!(lab.text("/etc/at"), "192.0.2.5 10.0.0.5");
 }

@@ -6,7 +6,6 @@ use std::os::unix::fs::PermissionsExt as _;
 use super::{FULL, Lab, UNITS_OF_FULL, name};
 use crate::cloudinit::run::{Outcome, dry_run};
 use crate::wire::ssh_keys::tests::{ED25519, OTHER};
-use base::host::Host as _;
 
 /// Returns the preview for a config and the number of failures.
 async fn plan(lab: &Lab, config: &str) -> (String, usize) {
@@ -54,10 +53,7 @@ async fn preview_has_every_change_and_makes_none() {
     assert_eq!(fingerprint.len(), 43, "{fingerprint}");
     assert_eq!(planned, expected.replace("FINGERPRINT", fingerprint));
 
-    assert_eq!(
-        (lab.text("/etc/motd"), lab.host.hostname().unwrap()),
-        (before, "localhost".to_owned())
-    );
+    assert_eq!((lab.text("/etc/motd"), lab.hostname()), (before, "localhost".to_owned()));
     assert!(lab.ran().is_empty() && lab.systemd.log().is_empty());
     assert!(!lab.at("/var").exists() && !lab.at("/etc/systemd").exists());
 }

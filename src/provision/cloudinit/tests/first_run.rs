@@ -13,19 +13,24 @@ use crate::cloudinit::run::{Outcome, validate};
 use crate::cloudinit::sources::{Source, config_url, select};
 use crate::wire::cloud_config::substitute::Addresses;
 use crate::wire::ssh_keys::tests::{ED25519, OTHER};
-use base::host::{Host as _, ProgramOutput};
+use base::host::ProgramOutput;
 use base::systemd::Lasting;
 
 const CLUSTER: &str = include_str!("../../../../testbed/inputs/cluster.yml");
 const WORKER: &str = include_str!("../../../../testbed/inputs/worker.yml");
 const FLEET_ONLY: &str = include_str!("../../../../testbed/inputs/fleet-only.yml");
 
+/// Returns the command that sets the keys of a user, as `Lab::ran` shows it.
+fn set_keys(user: &str, keys: &[&str]) -> String {
+    format!("update-ssh-keys -u {user} -a coreos-cloudinit <{}>", keys.join("\n"))
+}
+
 #[tokio::test(start_paused = true)]
 async fn full_config_has_every_effect() {
     let mut lab = Lab::new().ships(&UNITS_OF_FULL).ships(&["lab-beat.timer"]);
     assert_eq!(lab.apply(FULL.as_bytes()).await, NOTHING);
 
-    assert_eq!(lab.host.hostname().unwrap(), "core1");
+    assert_eq!(lab.hostname(), "core1");
     assert_eq!(
         lab.ran(),
         [
@@ -201,13 +206,12 @@ async fn damaged_user_data_still_installs_name_and_keys() {
         // Latin-1 has one byte for each of these characters.
         let bytes: Vec<u8> = user_data.chars().map(|c| u8::try_from(c).unwrap()).collect();
         lab.put("/drive/openstack/latest/user_data", bytes);
-        let (refused, failures) = split(lab.run(vec![drive]).await.unwrap());
+        let (refused, failures) = lab.apply_from(drive).await;
         let refused = refused.unwrap();
         assert!(refused.contains(expected), "{refused}");
         assert_eq!(failures, Vec::<String>::new());
-        assert_eq!(lab.host.hostname().unwrap(), "theirs");
-        let keys = format!("update-ssh-keys -u core -a coreos-cloudinit <{ED25519}\n{OTHER}>");
-        assert_eq!(lab.ran(), [keys]);
+        assert_eq!(lab.hostname(), "theirs");
+        assert_eq!(lab.ran(), [set_keys("core", &[ED25519, OTHER])]);
         assert!(!lab.at("/a").exists());
         assert!(lab.console().contains(expected), "{}", lab.console());
     }
@@ -240,7 +244,7 @@ async fn invalid_value_is_reported_and_skipped() {
         );
         assert_eq!(lab.apply(config.as_bytes()).await, NOTHING, "{wrong}");
         assert!(lab.console().contains(&format!("user-data {line}")), "{}", lab.console());
-        assert_eq!(lab.host.hostname().unwrap(), "a", "{wrong}");
+        assert_eq!(lab.hostname(), "a", "{wrong}");
         assert_eq!(lab.ran().len(), 1, "{wrong}");
         assert!(lab.at("/b").exists() && !lab.at("/a").exists(), "{wrong}");
         assert_eq!(lab.systemd.log().last().unwrap(), "start b.service", "{wrong}");
@@ -291,8 +295,8 @@ async fn damaged_part_does_not_affect_other_parts() {
          nonsense\n--b\n\n#cloud-config\nhostname: b\nwrite_files: [{{path: /b}}]\n--b--\n"
     );
     assert_eq!(lab.apply(config.as_bytes()).await, NOTHING);
-    assert_eq!(lab.host.hostname().unwrap(), "a");
-    assert_eq!(lab.ran(), [format!("update-ssh-keys -u core -a coreos-cloudinit <{ED25519}>")]);
+    assert_eq!(lab.hostname(), "a");
+    assert_eq!(lab.ran(), [set_keys("core", &[ED25519])]);
     assert!(lab.at("/a").exists() && lab.at("/b").exists());
     assert!(lab.systemd.log().last().unwrap().starts_with("run coreos-cloudinit-"));
     let console = lab.console();
@@ -305,7 +309,7 @@ async fn ignition_config_is_ignored() {
     let metadata = r#"{"hostname": "ours"}"#;
     let drive = lab.drive(Some(r#"{"ignitionVersion": 1}"#), Some(metadata));
     assert_matches!(lab.run(vec![drive]).await.unwrap(), Outcome::Ignition);
-    assert_eq!(lab.host.hostname().unwrap(), "localhost");
+    assert_eq!(lab.hostname(), "localhost");
     assert_eq!(lab.systemd.log(), Vec::<String>::new());
 }
 
@@ -315,34 +319,33 @@ async fn gzip_is_unpacked() {
     encoder.write_all(b"#cloud-config\nhostname: packed\n").unwrap();
     let mut lab = Lab::new();
     assert_eq!(lab.apply(&encoder.finish().unwrap()).await, NOTHING);
-    assert_eq!(lab.host.hostname().unwrap(), "packed");
+    assert_eq!(lab.hostname(), "packed");
 }
 
 #[tokio::test(start_paused = true)]
 async fn config_drive_parts_are_optional_and_merged() {
     let mut lab = Lab::new();
     let empty = lab.drive(None, None);
-    assert_eq!(split(lab.run(vec![empty]).await.unwrap()), NOTHING);
+    assert_eq!(lab.apply_from(empty).await, NOTHING);
     assert_eq!(lab.systemd.log(), Vec::<String>::new());
 
     let both = lab.drive(
         Some(&format!("#cloud-config\nhostname: theirs\nssh_authorized_keys: ['{ED25519}']\n")),
         Some(&format!(r#"{{"hostname": "ours", "public_keys": {{"a": "{OTHER}"}}}}"#)),
     );
-    assert_eq!(split(lab.run(vec![both]).await.unwrap()), NOTHING);
-    assert_eq!(lab.host.hostname().unwrap(), "theirs");
-    let keys = format!("update-ssh-keys -u core -a coreos-cloudinit <{ED25519}\n{OTHER}>");
-    assert_eq!(lab.ran(), [keys]);
+    assert_eq!(lab.apply_from(both).await, NOTHING);
+    assert_eq!(lab.hostname(), "theirs");
+    assert_eq!(lab.ran(), [set_keys("core", &[ED25519, OTHER])]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn invalid_metadata_does_not_affect_user_data() {
     let mut lab = Lab::new();
     let drive = lab.drive(Some("#cloud-config\nhostname: a\n"), Some("{"));
-    let (refused, failures) = split(lab.run(vec![drive]).await.unwrap());
+    let (refused, failures) = lab.apply_from(drive).await;
     assert_eq!((refused, failures.len()), (None, 1));
     assert!(failures[0].contains("meta_data.json`: the metadata is not the JSON that OpenStack"));
-    assert_eq!(lab.host.hostname().unwrap(), "a");
+    assert_eq!(lab.hostname(), "a");
 }
 
 #[tokio::test(start_paused = true)]
@@ -350,11 +353,11 @@ async fn invalid_host_name_is_corrected() {
     let mut lab = Lab::new();
     let metadata = format!(r#"{{"hostname": "{}.novalocal"}}"#, "web-1".repeat(13));
     let drive = lab.drive(Some("#cloud-config\nwrite_files: [{path: /b}]\n"), Some(&metadata));
-    assert_eq!(split(lab.run(vec![drive]).await.unwrap()), NOTHING);
-    assert_eq!(lab.host.hostname().unwrap(), "web-1".repeat(13)[..63]);
+    assert_eq!(lab.apply_from(drive).await, NOTHING);
+    assert_eq!(lab.hostname(), "web-1".repeat(13)[..63]);
     assert!(lab.at("/b").exists());
     lab.apply(b"#cloud-config\nhostname: Ada's laptop\n").await;
-    assert_eq!(lab.host.hostname().unwrap(), "Adas-laptop");
+    assert_eq!(lab.hostname(), "Adas-laptop");
 }
 
 #[tokio::test(start_paused = true)]
@@ -364,15 +367,8 @@ async fn existing_user_gets_password_and_keys() {
         "#cloud-config\nusers:\n- {{name: root, passwd: hash, shell: /bin/x, ssh_authorized_keys: \
          ['{ED25519}']}}\n- {{name: root}}\n"
     );
-    let outcome = lab.apply(config.as_bytes()).await;
-    assert_eq!(outcome, NOTHING);
-    assert_eq!(
-        lab.ran(),
-        [
-            "chpasswd -e <root:hash>",
-            &format!("update-ssh-keys -u root -a coreos-cloudinit <{ED25519}>")
-        ]
-    );
+    assert_eq!(lab.apply(config.as_bytes()).await, NOTHING);
+    assert_eq!(lab.ran(), ["chpasswd -e <root:hash>", &set_keys("root", &[ED25519])]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -391,10 +387,7 @@ async fn user_is_created_plainly_if_useradd_refuses() {
     assert_eq!(failures, ["`useradd` for `ada` exited with code 3: useradd: invalid shell '/x'"]);
     assert_eq!(
         lab.ran()[1..],
-        [
-            "useradd --password * --create-home ada <>".to_owned(),
-            format!("update-ssh-keys -u ada -a coreos-cloudinit <{ED25519}>"),
-        ]
+        ["useradd --password * --create-home ada <>".to_owned(), set_keys("ada", &[ED25519]),]
     );
     assert!(lab.at("/a").exists());
 }
@@ -416,18 +409,17 @@ async fn imported_keys_join_written_ones() {
     let import = "coreos_ssh_import_url: 'http://keys/'";
     let alone = format!("#cloud-config\nusers: [{{name: root, {import}}}]\n");
     assert_eq!(lab.apply(alone.as_bytes()).await, NOTHING);
-    let set = |keys: &str| format!("update-ssh-keys -u root -a coreos-cloudinit <{keys}>");
-    assert_eq!(lab.ran(), [set(OTHER)]);
+    assert_eq!(lab.ran(), [set_keys("root", &[OTHER])]);
     let both = format!(
         "#cloud-config\nusers: [{{name: root, ssh_authorized_keys: ['{ED25519}'], {import}}}]\n"
     );
     assert_eq!(lab.apply(both.as_bytes()).await, NOTHING);
-    assert_eq!(lab.ran()[1..], [set(ED25519), set(&format!("{ED25519}\n{OTHER}"))]);
+    assert_eq!(lab.ran()[1..], [set_keys("root", &[ED25519]), set_keys("root", &[ED25519, OTHER])]);
 
     let mut lab = Lab::with_network(&[("http://keys/", &[Some((404, ""))])]);
     let (_, failures) = lab.apply(both.as_bytes()).await;
     assert_eq!(failures, ["cannot import keys for `root`: `http://keys/` lists none"]);
-    assert_eq!(lab.ran(), [set(ED25519)], "the written one is there all the same");
+    assert_eq!(lab.ran(), [set_keys("root", &[ED25519])], "the written one is there all the same");
 }
 
 #[tokio::test(start_paused = true)]
@@ -486,8 +478,8 @@ async fn steps_with_an_unknown_address_are_refused() {
     assert!(why.starts_with("unit `etcd2.service`: it is left as it was, since it uses "), "{why}");
     assert!(why.contains("`$private_ipv4`") && why.contains("set `COREOS_PRIVATE_IPV4`"), "{why}");
     assert_eq!(lab.systemd.log(), ["start fleet.service"]);
-    assert_eq!(lab.host.hostname().unwrap(), "a");
-    assert_eq!(lab.ran(), [format!("update-ssh-keys -u core -a coreos-cloudinit <{ED25519}>")]);
+    assert_eq!(lab.hostname(), "a");
+    assert_eq!(lab.ran(), [set_keys("core", &[ED25519])]);
     assert!(!lab.at("/run/systemd").exists() && !lab.at("/etc").exists(), "nothing was written");
     let message = fs::read_dir(lab.at("/run/motd.d")).unwrap().next().unwrap().unwrap();
     let message = fs::read_to_string(message.path()).unwrap();
@@ -532,8 +524,8 @@ async fn source_may_be_a_pipe() {
     fs::File::from(writer).write_all(b"#cloud-config\nhostname: piped\n").unwrap();
     // A shell uses such a path for `<(…)`.
     let path = format!("/proc/self/fd/{}", reader.as_raw_fd()).into();
-    assert_eq!(split(lab.run(vec![Source::File(path)]).await.unwrap()), NOTHING);
-    assert_eq!(lab.host.hostname().unwrap(), "piped");
+    assert_eq!(lab.apply_from(Source::File(path)).await, NOTHING);
+    assert_eq!(lab.hostname(), "piped");
 }
 
 #[tokio::test(start_paused = true)]
@@ -553,7 +545,7 @@ async fn validation_changes_nothing() {
     let source = lab.user_data(b"#cloud-config\nhostname: a\nbogus: $private_ipv4\n");
     let findings = validate(&lab.options(vec![source]), &lab.machine()).await.unwrap();
     assert_eq!(findings, ["line 3: warning: unrecognized key \"bogus\""]);
-    assert_eq!(lab.host.hostname().unwrap(), "localhost");
+    assert_eq!(lab.hostname(), "localhost");
 }
 
 #[tokio::test(start_paused = true)]
@@ -564,11 +556,11 @@ async fn first_available_source_wins() {
     let late = Source::File(lab.folder.path().join("never"));
     let sources = vec![late, Source::Url(url.to_owned())];
     assert_eq!(split(lab.run(sources).await.unwrap()), NOTHING);
-    assert_eq!(lab.host.hostname().unwrap(), "web");
+    assert_eq!(lab.hostname(), "web");
 
     let file = lab.user_data(b"#cloud-config\nhostname: file\n");
     assert_eq!(split(lab.run(vec![file, Source::Url(url.to_owned())]).await.unwrap()), NOTHING);
-    assert_eq!(lab.host.hostname().unwrap(), "file");
+    assert_eq!(lab.hostname(), "file");
 }
 
 #[tokio::test(start_paused = true)]
@@ -605,8 +597,8 @@ async fn kernel_command_line_has_the_url() {
     let answers: &[MockResponse] = &[None, Some((200, "#cloud-config\nhostname: kernel\n"))];
     let mut lab = Lab::with_network(&[("http://b/", answers)]);
     lab.host.write("/proc/cmdline", b"cloud-config-url=http://a/ quiet cloud_config_url=http://b/");
-    assert_eq!(split(lab.run(vec![Source::KernelCommandLine]).await.unwrap()), NOTHING);
-    assert_eq!(lab.host.hostname().unwrap(), "kernel");
+    assert_eq!(lab.apply_from(Source::KernelCommandLine).await, NOTHING);
+    assert_eq!(lab.hostname(), "kernel");
     assert_eq!(lab.fetch.requests(), ["http://b/", "http://b/"]);
 }
 

@@ -11,10 +11,9 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use super::Lab;
+use super::{Lab, SUCCESS, append, own_ids, words};
 use crate::cloudinit::run::{Outcome, validate};
 use crate::wire::cloud_config::substitute::Addresses;
-use base::host::{Host as _, ProgramOutput};
 
 const RECORDING: &str = include_str!("../../../../testbed/golden/cloudinit.txt");
 const DIFFERENCES: &str = include_str!("../../../../testbed/golden/cloudinit-differences.txt");
@@ -86,8 +85,7 @@ fn machine(config: &str) -> Lab {
         public_ipv4: "203.0.113.11".to_owned(),
         ..Addresses::default()
     };
-    let uid = rustix::process::geteuid().as_raw();
-    let gid = rustix::process::getegid().as_raw();
+    let (uid, gid) = own_ids();
     let user = move |name: &str| format!("{name}:x:{uid}:{gid}::/:/bin/sh\n");
     let users = ["root", "core", "etcd", "fleet", "nobody"].map(user).concat();
     lab.host.write("/etc/passwd", users.as_bytes());
@@ -95,11 +93,8 @@ fn machine(config: &str) -> Lab {
     lab.host.write("/etc/group", groups.concat().as_bytes());
     let host = lab.host.clone();
     lab.host.install("useradd", move |program| {
-        let mut users = host.read(Path::new("/etc/passwd"))?;
-        let name = program.arguments.last().unwrap().to_string_lossy();
-        users.extend(user(&name).bytes());
-        host.write("/etc/passwd", &users);
-        Ok(ProgramOutput { code: Some(0), ..ProgramOutput::default() })
+        append(&host, "/etc/passwd", &user(words(program).last().unwrap()));
+        Ok(SUCCESS)
     });
     lab.put("/usr/share/coreos/update.conf", "GROUP=stable\n");
     // A file in place of a directory makes writes fail, even for root.
@@ -120,9 +115,8 @@ fn machine(config: &str) -> Lab {
 async fn seen(name: &str, config: &str) -> Vec<String> {
     let mut lab = machine(config);
     // Only root may give a file away, and owners are not compared.
-    let own =
-        format!("{}:{}", rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-    let source = lab.user_data(config.replace("232:232", &own).as_bytes());
+    let (uid, gid) = own_ids();
+    let source = lab.user_data(config.replace("232:232", &format!("{uid}:{gid}")).as_bytes());
     let mut seen = vec![format!("{VALIDATED}-from-file={name}")];
     let mut found = validate(&lab.options(vec![source.clone()]), &lab.machine()).await.unwrap();
     let line =
@@ -133,7 +127,7 @@ async fn seen(name: &str, config: &str) -> Vec<String> {
     seen.push(format!("[{status}]"));
     seen.push(format!("{APPLIED}={name}"));
     let outcome = lab.run(vec![source]).await.unwrap();
-    let hostname = lab.host.hostname().unwrap();
+    let hostname = lab.hostname();
     if hostname != "localhost" {
         seen.push(format!("runs hostnamectl set-hostname {hostname}"));
     }
@@ -150,10 +144,9 @@ async fn seen(name: &str, config: &str) -> Vec<String> {
 
 fn programs(lab: &Lab) -> Vec<String> {
     let shown = |program: &base::host::Program| {
-        let mut words = vec![format!("runs {}", program.path.display())];
-        words.extend(program.arguments.iter().map(|word| word.to_string_lossy().into_owned()));
-        let input = String::from_utf8_lossy(&program.input).into_owned();
-        words.join(" ") + &before_each_line("\n     <", &input)
+        let mut command = vec![format!("runs {}", program.path.display())];
+        command.extend(words(program));
+        command.join(" ") + &before_each_line("\n     <", &String::from_utf8_lossy(&program.input))
     };
     let ran = lab.host.ran();
     ran.iter().filter(|program| !program.path.ends_with("chpasswd")).map(shown).collect()

@@ -43,6 +43,10 @@ pub(super) const UNITS_OF_FULL: [&str; 7] = [
     "systemd-timesyncd.service",
 ];
 
+/// Output of a program that succeeds silently.
+const SUCCESS: ProgramOutput =
+    ProgramOutput { code: Some(0), output: Vec::new(), errors: Vec::new() };
+
 /// Machine to provision.
 pub(super) struct Lab {
     pub(super) folder: tempfile::TempDir,
@@ -61,14 +65,11 @@ impl Lab {
     pub(super) fn with_network(answers: &[(&str, &[MockResponse])]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let host = MemoryHost::named("localhost");
-        let uid = rustix::process::geteuid().as_raw();
-        let gid = rustix::process::getegid().as_raw();
+        let (uid, gid) = own_ids();
         host.write("/etc/passwd", format!("root:x:{uid}:{gid}::/root:/bin/sh\n").as_bytes());
         host.write("/etc/group", format!("root:x:{gid}:\nsudo:x:27:\ndocker:x:233:\n").as_bytes());
         for program in ["useradd", "chpasswd", "update-ssh-keys"] {
-            host.install(program, |_| {
-                Ok(ProgramOutput { code: Some(0), ..ProgramOutput::default() })
-            });
+            host.install(program, |_| Ok(SUCCESS));
         }
         let systemd = MemorySystemd::below(&Tasks::default(), folder.path());
         Self {
@@ -83,8 +84,7 @@ impl Lab {
 
     /// Installs programs that change users and keys like the real ones, and the user `core`.
     pub(super) fn with_programs(self) -> Self {
-        let uid = rustix::process::geteuid().as_raw();
-        let gid = rustix::process::getegid().as_raw();
+        let (uid, gid) = own_ids();
         let line = move |name: &str| format!("{name}:x:{uid}:{gid}::/home/{name}:/bin/sh\n");
         self.host.write("/etc/passwd", (line("root") + &line("core")).as_bytes());
         self.host.write("/etc/shadow", b"root:*:::::::\ncore:*:::::::\n");
@@ -94,7 +94,7 @@ impl Lab {
             let name = words.last().unwrap();
             append(&host, "/etc/passwd", &line(name));
             append(&host, "/etc/shadow", &format!("{name}:{}:::::::\n", words[1]));
-            Ok(ProgramOutput { code: Some(0), ..ProgramOutput::default() })
+            Ok(SUCCESS)
         });
         for program in ["chpasswd", "usermod"] {
             let host = self.host.clone();
@@ -102,11 +102,11 @@ impl Lab {
                 let input = String::from_utf8(program.input.clone()).unwrap();
                 let words = words(program);
                 let (user, hash) = input.split_once(':').unwrap_or_else(|| (&words[2], &words[1]));
-                let shadow = String::from_utf8(host.read(Path::new("/etc/shadow"))?).unwrap();
+                let shadow = shadow(&host);
                 let others = shadow.lines().filter(|line| !line.starts_with(&format!("{user}:")));
                 let others: String = others.flat_map(|line| [line, "\n"]).collect();
                 host.write("/etc/shadow", format!("{others}{user}:{hash}:::::::\n").as_bytes());
-                Ok(ProgramOutput { code: Some(0), ..ProgramOutput::default() })
+                Ok(SUCCESS)
             });
         }
         let root = self.folder.path().to_owned();
@@ -126,9 +126,13 @@ impl Lab {
                 keys.push('\n');
             }
             fs::write(ssh.join("authorized_keys"), keys)?;
-            Ok(ProgramOutput { code: Some(0), ..ProgramOutput::default() })
+            Ok(SUCCESS)
         });
         self
+    }
+
+    pub(super) fn hostname(&self) -> String {
+        self.host.hostname().unwrap()
     }
 
     /// Returns the accepted keys of a user.
@@ -175,7 +179,12 @@ impl Lab {
     /// Runs with this user-data in a file.
     pub(super) async fn apply(&mut self, user_data: &[u8]) -> (Option<String>, Vec<String>) {
         let file = self.user_data(user_data);
-        self.run(vec![file]).await.map(split).unwrap()
+        self.apply_from(file).await
+    }
+
+    /// Runs with one source, and returns the refusal and the failures.
+    pub(super) async fn apply_from(&mut self, source: Source) -> (Option<String>, Vec<String>) {
+        split(self.run(vec![source]).await.unwrap())
     }
 
     pub(super) fn user_data(&self, user_data: &[u8]) -> Source {
@@ -246,6 +255,15 @@ impl Lab {
     pub(super) fn console(&self) -> String {
         String::from_utf8(self.console.clone()).unwrap()
     }
+}
+
+/// Returns the user and the group of this process.
+fn own_ids() -> (u32, u32) {
+    (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw())
+}
+
+fn shadow(host: &MemoryHost) -> String {
+    String::from_utf8(host.read(Path::new("/etc/shadow")).unwrap()).unwrap()
 }
 
 fn words(program: &Program) -> Vec<String> {

@@ -4,13 +4,12 @@ use std::fs;
 
 use tokio::time::Instant;
 
-use super::{Lab, NOTHING, split};
+use super::{Lab, NOTHING, SUCCESS, split};
 use crate::cloudinit::fetch::mock::{MockResponse, SILENCE};
 use crate::cloudinit::run::{dry_run, run};
 use crate::cloudinit::sources::{Cloud, Source};
 use crate::wire::network::NetworkKind;
 use crate::wire::ssh_keys::tests::{ED25519, OTHER};
-use base::host::{Host as _, ProgramOutput};
 
 const MOCK: &str = "http://127.0.0.1:1/";
 const CONFIG: &str =
@@ -77,15 +76,12 @@ async fn owner_keeps_key_and_name_in_either_order() {
             assert_eq!(boot(&mut lab, source.clone()).await, NOTHING);
         }
         assert_eq!(
-            (lab.host.hostname().unwrap(), sorted_keys(&lab)),
+            (lab.hostname(), sorted_keys(&lab)),
             ("own".into(), vec![ED25519.into(), OTHER.into()])
         );
         assert_eq!(lab.apply(b"#cloud-config\nwrite_files: [{path: /a}]").await, NOTHING);
         assert_eq!(boot(&mut lab, cloud).await, NOTHING);
-        assert_eq!(
-            (lab.host.hostname().unwrap(), sorted_keys(&lab)),
-            ("cloud".into(), vec![OTHER.into()])
-        );
+        assert_eq!((lab.hostname(), sorted_keys(&lab)), ("cloud".into(), vec![OTHER.into()]));
     }
 }
 
@@ -129,10 +125,7 @@ async fn cidata_sets_up_the_network_of_cards_that_exist() {
             "the network data names the interface {mac}, but this machine has ens3 ({MAC})"
         );
         assert_eq!(failed, vec![sentence; failures]);
-        assert_eq!(
-            (lab.host.hostname().unwrap(), lab.keys("core")),
-            ("web".into(), vec![ED25519.into()])
-        );
+        assert_eq!((lab.hostname(), lab.keys("core")), ("web".into(), vec![ED25519.into()]));
         assert_eq!(lab.text("/etc/at"), address);
         assert!(
             lab.text("/run/systemd/network/yy-00-match0.network").contains("Address=192.0.2.5/24")
@@ -176,10 +169,7 @@ async fn hetzner_has_yaml_and_may_encode_user_data() {
             ("hetzner/v1/userdata", &[ok(user_data)]),
         ]);
         assert_eq!(boot(&mut lab, service(Cloud::Hetzner)).await, NOTHING);
-        assert_eq!(
-            (lab.host.hostname().unwrap(), lab.keys("core")),
-            ("web".into(), vec![ED25519.into()])
-        );
+        assert_eq!((lab.hostname(), lab.keys("core")), ("web".into(), vec![ED25519.into()]));
         assert_eq!(lab.text("/etc/at"), "192.0.2.5 10.0.0.2");
         assert!(lab.text("/etc/environment").contains("COREOS_PUBLIC_IPV6=2001:db8::1\n"));
     }
@@ -221,8 +211,7 @@ async fn azure_hears_ready_and_the_custom_data_outlasts_the_cd() {
     ]);
     lab.put("/dev/sr0", "");
     let root = lab.machine().root;
-    let ended = || Ok(ProgramOutput { code: Some(0), ..ProgramOutput::default() });
-    lab.host.install("umount", move |_| ended());
+    lab.host.install("umount", |_| Ok(SUCCESS));
     lab.host.install("mount", move |program| {
         let place = root.at(program.arguments.last().unwrap());
         fs::create_dir_all(&place)?;
@@ -230,7 +219,7 @@ async fn azure_hears_ready_and_the_custom_data_outlasts_the_cd() {
             place.join("ovf-env.xml"),
             format!("<a:Set><a:CustomData>{}</a:CustomData></a:Set>", base64(CONFIG)),
         )?;
-        ended()
+        Ok(SUCCESS)
     });
     let reports = |lab: &Lab| {
         lab.fetch.requests().iter().filter(|request| request.starts_with("POST")).count()
@@ -241,10 +230,7 @@ async fn azure_hears_ready_and_the_custom_data_outlasts_the_cd() {
     assert!(reports(&lab) == 0 && !lab.at("/var/lib/corebox/azure").exists());
     for expected in [2, 3] {
         assert_eq!(boot(&mut lab, service(Cloud::Azure)).await, NOTHING);
-        assert_eq!(
-            (lab.host.hostname().unwrap(), lab.keys("core")),
-            ("web".into(), vec![ED25519.into()])
-        );
+        assert_eq!((lab.hostname(), lab.keys("core")), ("web".into(), vec![ED25519.into()]));
         assert_eq!((lab.text("/etc/at"), reports(&lab)), ("192.0.2.5 10.0.0.5".into(), expected));
         fs::remove_file(lab.at("/etc/at")).unwrap();
         fs::remove_file(lab.at("/dev/sr0")).ok();
@@ -264,15 +250,12 @@ async fn guestinfo_and_fw_cfg_have_user_data() {
         [("userdata", base64(CONFIG)), ("userdata.encoding", "base64".into()), ("metadata", data)];
     lab.host.set_guestinfo(variables.map(|(name, value)| (name.to_owned(), value)).into());
     assert_eq!(boot(&mut lab, Source::Guestinfo).await, NOTHING);
-    assert_eq!(
-        (lab.host.hostname().unwrap(), lab.keys("core")),
-        ("web".into(), vec![ED25519.into()])
-    );
+    assert_eq!((lab.hostname(), lab.keys("core")), ("web".into(), vec![ED25519.into()]));
     assert_eq!(lab.text("/etc/at"), "192.0.2.5 192.0.2.5");
     let passed = "/sys/firmware/qemu_fw_cfg/by_name/opt/com.coreos/config/raw";
     lab.put(passed, "#cloud-config\nhostname: passed");
     assert_eq!(boot(&mut lab, Source::FwCfg).await, NOTHING);
-    assert_eq!(lab.host.hostname().unwrap(), "passed");
+    assert_eq!(lab.hostname(), "passed");
 }
 
 #[tokio::test(start_paused = true)]
@@ -282,7 +265,7 @@ async fn refusal_is_never_taken_for_none() {
     let mut busy =
         lab(&[root, ("2009-04-04/user-data", &[Some((401, "")), Some((429, "")), config])]);
     assert_eq!(boot(&mut busy, service(Cloud::Ec2)).await, NOTHING);
-    assert_eq!(busy.host.hostname().unwrap(), "web");
+    assert_eq!(busy.hostname(), "web");
     let mut closed = lab(&[root, ("2009-04-04/user-data", &[Some((401, ""))])]);
     assert!(
         boot(&mut closed, service(Cloud::Ec2))
@@ -318,7 +301,7 @@ async fn google_has_older_attributes_and_blocks_in_doubt() {
             boot(&mut lab, service(Cloud::Google)).await.1.len(),
             usize::from(blocked != missing)
         );
-        assert_eq!(lab.host.hostname().unwrap(), "web");
+        assert_eq!(lab.hostname(), "web");
         assert_eq!(lab.keys("core"), expected);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::{Lab, NOTHING, name};
+use super::{Lab, NOTHING, name, shadow};
 use crate::wire::ssh_keys::tests::{ED25519, OTHER};
 use base::host::Host as _;
 
@@ -29,7 +29,7 @@ async fn provisioned() -> Lab {
 }
 
 fn password(lab: &Lab, user: &str) -> String {
-    let shadow = String::from_utf8(lab.host.read("/etc/shadow".as_ref()).unwrap()).unwrap();
+    let shadow = shadow(&lab.host);
     let line = shadow.lines().find(|line| line.starts_with(user)).unwrap();
     line.split(':').nth(1).unwrap().to_owned()
 }

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use super::{Lab, name, split};
+use super::{Lab, name, shadow, split};
 use crate::cloudinit::rollback::{Rollback, RollbackError, TryResult};
 use crate::cloudinit::run::{RunError, run_with_rollback};
 use crate::wire::ssh_keys::tests::{ED25519, OTHER};
@@ -76,9 +76,9 @@ async fn unconfirmed_changes_are_reverted() {
     assert!(!lab.at("/etc/new").exists());
     assert!(!lab.at("/etc/systemd/system/b.service").is_symlink());
     assert!(!lab.at("/etc/systemd/system/c.service.d/1.conf").exists());
-    assert_eq!(lab.host.hostname().unwrap(), "before");
+    assert_eq!(lab.hostname(), "before");
     assert_eq!((lab.keys("core"), lab.keys("ada")), (vec![ED25519.to_owned()], vec![]));
-    let shadow = String::from_utf8(lab.host.read(Path::new("/etc/shadow")).unwrap()).unwrap();
+    let shadow = shadow(&lab.host);
     assert!(!shadow.contains("$6$") && shadow.contains("ada:*:"), "{shadow}");
     assert_eq!(
         lab.systemd.log()[asked..],

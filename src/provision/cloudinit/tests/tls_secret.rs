@@ -2,7 +2,7 @@
 
 use std::assert_matches;
 
-use super::{Lab, NOTHING, UNITS_OF_FULL, name};
+use super::{Lab, NOTHING, UNITS_OF_FULL, append, name, own_ids};
 use crate::wire::ssh_keys::tests::ED25519;
 use base::http::guard::TLS_SECRET_MARK;
 use base::systemd::{Systemd as _, Verb};
@@ -14,9 +14,8 @@ const SETTINGS: &str = "/run/systemd/system/etcd2.service.d/20-cloudinit.conf";
 
 fn lab() -> Lab {
     let lab = Lab::new().with_programs().ships(&UNITS_OF_FULL);
-    let uid = rustix::process::geteuid().as_raw();
-    let gid = rustix::process::getegid().as_raw();
-    super::append(&lab.host, "/etc/passwd", &format!("etcd:x:{uid}:{gid}::/:/bin/false\n"));
+    let (uid, gid) = own_ids();
+    append(&lab.host, "/etc/passwd", &format!("etcd:x:{uid}:{gid}::/:/bin/false\n"));
     lab.host.write("/etc/group", format!("root:x:{gid}:\nsudo:x:{gid}:\n").as_bytes());
     lab
 }
