@@ -3,28 +3,13 @@
 use std::fs;
 use std::io::{Read as _, Write as _};
 
-use super::{Lab, NOTHING, split};
+use super::{CONFIG, Lab, MOCK, NOTHING, service, split};
 use crate::cloudinit::fetch::mock::{MockResponse, SILENCE};
 use crate::cloudinit::run::run;
 use crate::cloudinit::sources::{Cloud, Source};
 use crate::wire::network::NetworkKind;
 use crate::wire::ssh_keys::tests::{ED25519, OTHER};
 use base::tasks::thread;
-
-/// Response to all other requests.
-const ELSE: (&str, &[MockResponse]) = ("*", &[Some((404, "not found"))]);
-
-const CONFIG: MockResponse = Some((
-    200,
-    "#cloud-config\nwrite_files:\n- path: /etc/at\n  content: $public_ipv4 $private_ipv4\n",
-));
-
-/// URL of each mock.
-const MOCK: &str = "http://127.0.0.1:1/";
-
-fn service(cloud: Cloud) -> Source {
-    Source::Service(cloud, MOCK.to_owned())
-}
 
 /// Returns the keys that were installed for `core`.
 fn keys(lab: &Lab) -> Vec<String> {
@@ -34,32 +19,42 @@ fn keys(lab: &Lab) -> Vec<String> {
     set.unwrap_or_default().lines().map(str::to_owned).collect()
 }
 
-const KEY: MockResponse = Some((200, ED25519));
-
 /// Returns the responses of EC2 to requests with `token`.
-fn ec2(token: &str) -> Vec<(String, Vec<MockResponse>)> {
-    let answers: &[(&str, MockResponse)] = &[
-        ("", Some((200, "meta-data\nuser-data\n"))),
+fn ec2(token: &str) -> [(String, &'static str); 8] {
+    let answers = [
+        ("", "meta-data\nuser-data\n"),
         ("user-data", CONFIG),
-        ("meta-data/public-keys", Some((200, "0=ada's\nodd\n1=bo"))),
-        ("meta-data/public-keys/0/openssh-key", KEY),
-        ("meta-data/public-keys/1/openssh-key", Some((200, OTHER))),
-        ("meta-data/hostname", Some((200, "ip-10-0-0-5.example ip-10-0-0-5.internal"))),
-        ("meta-data/local-ipv4", Some((200, "10.0.0.5"))),
-        ("meta-data/public-ipv4", Some((200, "192.0.2.5"))),
+        ("meta-data/public-keys", "0=ada's\nodd\n1=bo"),
+        ("meta-data/public-keys/0/openssh-key", ED25519),
+        ("meta-data/public-keys/1/openssh-key", OTHER),
+        ("meta-data/hostname", "ip-10-0-0-5.example ip-10-0-0-5.internal"),
+        ("meta-data/local-ipv4", "10.0.0.5"),
+        ("meta-data/public-ipv4", "192.0.2.5"),
     ];
-    let named = |(path, answer): &(&str, MockResponse)| {
-        (format!("{MOCK}2009-04-04/{path}{token}"), vec![*answer])
-    };
-    answers.iter().map(named).collect()
+    answers.map(|(path, text)| (format!("{MOCK}2009-04-04/{path}{token}"), text))
 }
 
-fn lab(answers: &[(String, Vec<MockResponse>)], more: &[(&str, &[MockResponse])]) -> Lab {
-    let mut all: Vec<(&str, &[MockResponse])> =
-        answers.iter().map(|(question, answers)| (&**question, &**answers)).collect();
+/// Returns a machine whose service has these texts, unless `more` has another response. All else is missing.
+fn lab(texts: &[(String, &'static str)], more: &[(&str, &[MockResponse])]) -> Lab {
+    let found: Vec<_> =
+        texts.iter().map(|(request, text)| (request, [Some((200, *text))])).collect();
+    let mut all: Vec<_> = found.iter().map(|(request, row)| (request.as_str(), &row[..])).collect();
     all.extend(more);
-    all.push(ELSE);
+    all.push(("*", &[Some((404, "not found"))]));
     Lab::with_network(&all)
+}
+
+/// Returns a machine on GCE whose service has these texts, by path.
+fn google(texts: &[(&str, &'static str)]) -> Lab {
+    // The service refuses requests without this header.
+    let request = |path: &str| format!("{MOCK}computeMetadata/v1/{path} metadata-flavor: Google");
+    let texts: Vec<_> = texts.iter().map(|&(path, text)| (request(path), text)).collect();
+    lab(&texts, &[])
+}
+
+fn set_guestinfo(lab: &Lab, variables: &[(&str, &str)]) {
+    let owned = variables.iter().map(|&(name, value)| (name.to_owned(), value.to_owned()));
+    lab.host.set_guestinfo(owned.collect());
 }
 
 #[tokio::test(start_paused = true)]
@@ -117,25 +112,17 @@ async fn keys_are_installed_without_readable_user_data() {
 
 #[tokio::test(start_paused = true)]
 async fn google_instance_may_block_the_keys_of_its_project() {
-    const INSTANCE: &str = "http://127.0.0.1:1/computeMetadata/v1/instance/";
     for (blocked, expected) in [("FALSE", &[ED25519, OTHER][..]), ("TRUE", &[ED25519])] {
-        let own = format!("ada:{ED25519}\n");
-        let shared = format!("bo:{OTHER}\n");
-        let [own, shared]: [&'static str; 2] = [own.leak(), shared.leak()];
-        let answers = [
-            (format!("{MOCK}computeMetadata/v1/"), "instance/\n"),
-            (format!("{INSTANCE}attributes/user-data"), CONFIG.unwrap().1),
-            (format!("{INSTANCE}attributes/ssh-keys"), own),
-            (format!("{INSTANCE}attributes/block-project-ssh-keys"), blocked),
-            (format!("{MOCK}computeMetadata/v1/project/attributes/ssh-keys"), shared),
-            (format!("{INSTANCE}hostname"), "web.c.example.internal"),
-            (format!("{INSTANCE}network-interfaces/0/ip"), "10.0.0.5"),
-            (format!("{INSTANCE}network-interfaces/0/access-configs/0/external-ip"), "192.0.2.5"),
-        ];
-        // The service refuses requests without this header.
-        let named =
-            |(url, text)| (format!("{url} metadata-flavor: Google"), vec![Some((200, text))]);
-        let mut lab = lab(&answers.map(named), &[]);
+        let mut lab = google(&[
+            ("", "instance/\n"),
+            ("instance/attributes/user-data", CONFIG),
+            ("instance/attributes/ssh-keys", format!("ada:{ED25519}\n").leak()),
+            ("instance/attributes/block-project-ssh-keys", blocked),
+            ("project/attributes/ssh-keys", format!("bo:{OTHER}\n").leak()),
+            ("instance/hostname", "web.c.example.internal"),
+            ("instance/network-interfaces/0/ip", "10.0.0.5"),
+            ("instance/network-interfaces/0/access-configs/0/external-ip", "192.0.2.5"),
+        ]);
         assert_eq!(lab.apply_from(service(Cloud::Google)).await, NOTHING);
         assert_eq!(lab.hostname(), "web.c.example.internal");
         assert_eq!(keys(&lab), expected);
@@ -148,19 +135,12 @@ async fn os_login_leaves_only_keys_that_are_installed() {
     for (own, installed, expected) in
         [("", "", &[][..]), ("", ED25519, &[ED25519]), ("FALSE", "", &[ED25519, OTHER])]
     {
-        let answers = [
+        let mut lab = google(&[
             ("", "instance/\n"),
             ("instance/attributes/enable-oslogin", own),
             ("project/attributes/enable-oslogin", "TRUE"),
             ("project/attributes/ssh-keys", format!("ada:{ED25519}\nbo:{OTHER}\n").leak()),
-        ];
-        let named = |(path, text)| {
-            (
-                format!("{MOCK}computeMetadata/v1/{path} metadata-flavor: Google"),
-                vec![Some((200, text))],
-            )
-        };
-        let mut lab = lab(&answers.map(named), &[]);
+        ]);
         lab.host.write("/etc/passwd", b"core:x:500:500::/home/core:/bin/sh\n");
         lab.put("/home/core/.ssh/authorized_keys", installed);
         assert_eq!(lab.apply_from(service(Cloud::Google)).await, NOTHING);
@@ -182,9 +162,9 @@ async fn single_metadata_document_may_be_damaged() {
     ] {
         let json: &'static str = json.replace("KEY", ED25519).leak();
         let whole = [
-            (format!("{MOCK}{root}"), vec![Some((200, "there"))]),
-            (format!("{MOCK}{document}"), vec![Some((200, json))]),
-            (format!("{MOCK}{user_data}"), vec![CONFIG]),
+            (format!("{MOCK}{root}"), "there"),
+            (format!("{MOCK}{document}"), json),
+            (format!("{MOCK}{user_data}"), CONFIG),
         ];
         let mut there = lab(&whole, &[]);
         assert_eq!(there.apply_from(service(cloud)).await, NOTHING);
@@ -193,7 +173,7 @@ async fn single_metadata_document_may_be_damaged() {
         assert_eq!(there.text("/etc/at"), "192.0.2.5 10.0.0.5");
 
         // The document ends in the middle.
-        let torn = (format!("{MOCK}{document}"), vec![Some((200, &json[..40]))]);
+        let torn = (format!("{MOCK}{document}"), &json[..40]);
         let [root, _, user_data] = whole;
         let mut torn = lab(&[root, torn, user_data], &[]);
         let (refused, failures) = torn.apply_from(service(cloud)).await;
@@ -206,7 +186,7 @@ async fn single_metadata_document_may_be_damaged() {
 #[tokio::test(start_paused = true)]
 async fn azure_agent_provides_user_data_and_addresses() {
     let mut lab = Lab::new();
-    lab.put("/waagent/CustomData", CONFIG.unwrap().1);
+    lab.put("/waagent/CustomData", CONFIG);
     let xml = "<SharedConfig><Incarnation instance='a'/><Instances><Instance id='a' \
         address='10.0.0.5'><Endpoint loadBalancedPublicAddress='192.0.2.5:22'/></Instance>\
         </Instances></SharedConfig>";
@@ -219,18 +199,16 @@ async fn azure_agent_provides_user_data_and_addresses() {
 
 #[tokio::test(start_paused = true)]
 async fn vmware_provides_variables_or_an_ovf_file() {
-    let config = CONFIG.unwrap().1;
     let variables = [
         ("hostname", "web"),
-        ("coreos.config.data", config),
+        ("coreos.config.data", CONFIG),
         ("interface.0.role", "private"),
         ("interface.0.ip.0.address", "10.0.0.5/24"),
         ("interface.1.role", "public"),
         ("interface.1.ip.0.address", "192.0.2.5/24"),
     ];
     let mut lab = Lab::new();
-    let text = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
-    lab.host.set_guestinfo(variables.map(text).into());
+    set_guestinfo(&lab, &variables);
     assert_eq!(lab.apply_from(Source::Guestinfo).await, NOTHING);
     assert_eq!(lab.hostname(), "web");
     assert_eq!(lab.text("/etc/at"), "192.0.2.5 10.0.0.5");
@@ -255,8 +233,7 @@ async fn network_comes_up_before_the_download() {
         ("interface.0.name", "eth0"),
         ("interface.0.ip.0.address", "10.0.0.5/24"),
     ];
-    let text = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
-    lab.host.set_guestinfo(variables.map(text).into());
+    set_guestinfo(&lab, &variables);
     let mut options = lab.options(vec![Source::Guestinfo]);
     options.network = Some(NetworkKind::Vmware);
     let machine = lab.machine();
@@ -270,12 +247,12 @@ async fn network_comes_up_before_the_download() {
     let mut console = Vec::new();
     for (address, expected) in [("10.0.0.5/24", 1), ("10.0.0.6/24", 2), ("10.0.0.6/24", 2)] {
         let changed = [variables[0], variables[1], ("interface.0.ip.0.address", address)];
-        lab.host.set_guestinfo(changed.map(text).into());
+        set_guestinfo(&lab, &changed);
         assert_eq!(split(run(&options, &machine, &mut console).await.unwrap()), NOTHING);
         assert_eq!(restarts(), expected, "only for a new network");
     }
 
-    lab.host.set_guestinfo([text(("interface.0.dhcp", "perhaps"))].into());
+    set_guestinfo(&lab, &[("interface.0.dhcp", "perhaps")]);
     let (refused, failures) = split(run(&options, &machine, &mut lab.console).await.unwrap());
     assert_eq!((refused, failures.len()), (None, 1));
     assert!(failures[0].starts_with("the network is left as it is: "), "{failures:?}");
@@ -315,7 +292,7 @@ async fn cloudsigma_sends_its_context_over_a_serial_port() {
         assert_eq!(&question, b"<\n\n>");
         let context = serde_json::json!({
             "name": "web",
-            "meta": { "ssh_public_key": ED25519, "cloudinit-user-data": CONFIG.unwrap().1 },
+            "meta": { "ssh_public_key": ED25519, "cloudinit-user-data": CONFIG },
             "nics": [
                 { "ip_v4_conf": { "ip": { "uuid": "192.0.2.5" } }, "vlan": null },
                 { "mac": "22:a1:1f:c2:f5:3d", "vlan": { "uuid": "x" } },

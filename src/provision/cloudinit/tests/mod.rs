@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::fetch::mock::{MockFetch, MockResponse};
 use super::run::{Options, Outcome, RunError, run};
-use super::sources::Source;
+use super::sources::{Cloud, Source};
 use super::{Machine, Root};
 use crate::wire::cloud_config::substitute::Addresses;
 use base::exit::chain;
@@ -42,6 +42,13 @@ pub(super) const UNITS_OF_FULL: [&str; 7] = [
     "systemd-networkd.service",
     "systemd-timesyncd.service",
 ];
+
+/// URL of the mock of each cloud.
+const MOCK: &str = "http://127.0.0.1:1/";
+
+/// Config that writes both addresses to `/etc/at`.
+const CONFIG: &str =
+    "#cloud-config\nwrite_files:\n- path: /etc/at\n  content: $public_ipv4 $private_ipv4\n";
 
 /// Output of a program that succeeds silently.
 const SUCCESS: ProgramOutput =
@@ -255,6 +262,10 @@ impl Lab {
     pub(super) fn console(&self) -> String {
         String::from_utf8(self.console.clone()).unwrap()
     }
+}
+
+fn service(cloud: Cloud) -> Source {
+    Source::Service(cloud, MOCK.to_owned())
 }
 
 /// Returns the user and the group of this process.

@@ -4,16 +4,13 @@ use std::fs;
 
 use tokio::time::Instant;
 
-use super::{Lab, NOTHING, SUCCESS, split};
+use super::{CONFIG, Lab, MOCK, NOTHING, SUCCESS, service, split};
 use crate::cloudinit::fetch::mock::{MockResponse, SILENCE};
 use crate::cloudinit::run::{dry_run, run};
 use crate::cloudinit::sources::{Cloud, Source};
 use crate::wire::network::NetworkKind;
 use crate::wire::ssh_keys::tests::{ED25519, OTHER};
 
-const MOCK: &str = "http://127.0.0.1:1/";
-const CONFIG: &str =
-    "#cloud-config\nwrite_files:\n- path: /etc/at\n  content: $public_ipv4 $private_ipv4\n";
 const MAC: &str = "52:54:00:00:00:01";
 
 #[expect(clippy::unnecessary_wraps, reason = "`None` is no answer")]
@@ -37,10 +34,6 @@ fn lab(answers: &[(&str, &[MockResponse])]) -> Lab {
     lab.put("/sys/class/net/ens3/address", MAC);
     lab.put("/sys/class/net/ens3/device", "");
     lab
-}
-
-fn service(cloud: Cloud) -> Source {
-    Source::Service(cloud, MOCK.to_owned())
 }
 
 async fn boot(lab: &mut Lab, source: Source) -> (Option<String>, Vec<String>) {
