@@ -65,20 +65,19 @@ pub fn update_conf(existing: &[u8], update: &Update) -> Result<Option<Vec<u8>>, 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::cloud_config::config::CloudConfig;
+    use crate::wire::cloud_config::config::{CloudConfig, CoreOs};
 
-    fn config(text: &str) -> CloudConfig {
-        CloudConfig::parse(text).unwrap()
+    fn section(text: &str) -> CoreOs {
+        CloudConfig::parse(text).unwrap().coreos
     }
 
     #[test]
     fn etcd_drop_in_keeps_the_schemas_order() {
-        let coreos = config(
+        let coreos = section(
             "coreos:\n  etcd:\n    peer-bind-addr: \"127.0.0.1:7002\"\n    name: node001\n    \
              discovery: http://disco.example.com/foobar\n    snapshot_count: 10\n    \
              cluster_remove_delay: 1.5\n    snapshot: true\n",
-        )
-        .coreos;
+        );
         assert_eq!(
             drop_in(&coreos.etcd).unwrap(),
             "[Service]\n\
@@ -93,12 +92,11 @@ mod tests {
 
     #[test]
     fn etcd2_drop_in_keeps_the_schemas_order() {
-        let coreos = config(
+        let coreos = section(
             "coreos:\n  etcd2:\n    snapshot_count: 5\n    name: core1\n    proxy: on\n    \
              initial-cluster: \"core1=http://192.0.2.1:2380\"\n    election_timeout: 0x10\n    \
              debug: yes\n    strict-reconfig-check: false\n    max_wals: 0\n    cors: ''\n",
-        )
-        .coreos;
+        );
         assert_eq!(
             drop_in(&coreos.etcd2).unwrap(),
             "[Service]\n\
@@ -113,11 +111,10 @@ mod tests {
 
     #[test]
     fn fleet_drop_in_keeps_the_schemas_order() {
-        let coreos = config(
+        let coreos = section(
             "coreos:\n  fleet:\n    public-ip: 12.34.56.78\n    metadata: \"region=lab\"\n    \
              agent_ttl: 30s\n    etcd_request_timeout: 3\n    verify_units: true\n",
-        )
-        .coreos;
+        );
         assert_eq!(
             drop_in(&coreos.fleet).unwrap(),
             "[Service]\n\
@@ -131,11 +128,10 @@ mod tests {
 
     #[test]
     fn locksmith_drop_in_keeps_the_schemas_order() {
-        let coreos = config(
+        let coreos = section(
             "coreos:\n  locksmith:\n    window-length: 1h\n    window-start: \"Thu 04:00\"\n    \
              group: a\n    endpoint: http://127.0.0.1:2379\n",
-        )
-        .coreos;
+        );
         assert_eq!(
             drop_in(&coreos.locksmith).unwrap(),
             "[Service]\n\
@@ -148,7 +144,7 @@ mod tests {
 
     #[test]
     fn empty_settings_need_no_drop_in() {
-        let coreos = config("coreos:\n  etcd2:\n  fleet: {}\n").coreos;
+        let coreos = section("coreos:\n  etcd2:\n  fleet: {}\n");
         for settings in [&coreos.etcd, &coreos.etcd2, &coreos.fleet, &coreos.locksmith] {
             assert_eq!(drop_in(settings), None);
         }
@@ -163,10 +159,9 @@ mod tests {
 
     #[test]
     fn flannel_options_end_without_a_line_break() {
-        let coreos = config(
+        let coreos = section(
             "coreos:\n  flannel:\n    interface: eth1\n    etcd_prefix: /coreos.com/network\n",
-        )
-        .coreos;
+        );
         assert_eq!(
             flannel_options(&coreos.flannel).unwrap(),
             "FLANNELD_ETCD_PREFIX=/coreos.com/network\nFLANNELD_IFACE=eth1"
@@ -176,8 +171,7 @@ mod tests {
 
     #[test]
     fn flannel_option_of_several_lines_is_quoted() {
-        let coreos =
-            config("coreos:\n  flannel:\n    network: |\n      {\"a\":\n      1}\n").coreos;
+        let coreos = section("coreos:\n  flannel:\n    network: |\n      {\"a\":\n      1}\n");
         let expected = "FLANNELD_NETWORK=\"{\\\"a\\\":\n1}\n\"";
         assert_eq!(flannel_options(&coreos.flannel).unwrap(), expected);
     }
@@ -202,11 +196,10 @@ mod tests {
 
     #[test]
     fn update_conf_keeps_other_settings() {
-        let update = config(
+        let update = section(
             "coreos:\n  update:\n    server: http://a.example/\n    reboot-strategy: off\n    \
              group: beta\n",
         )
-        .coreos
         .update;
         let merge = |existing: &str| {
             let merged = update_conf(existing.as_bytes(), &update).unwrap().unwrap();
