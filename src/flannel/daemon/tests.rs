@@ -97,6 +97,10 @@ impl Cluster {
         self.keys.put(&format!("{PREFIX}/config"), Write::set(config)).await.unwrap();
     }
 
+    async fn revoke(&self, subnet: &str) {
+        self.keys.delete(&format!("{PREFIX}/subnets/{subnet}"), DELETE).await.unwrap();
+    }
+
     /// Starts the daemon of a machine with the address 192.0.2.`ip`.
     fn start(&mut self, number: u8, ip: u8) {
         self.start_with(number, ip, self.keys.clone());
@@ -203,8 +207,7 @@ async fn subnet_survives_revocations_outages_and_restarts() {
     let ttls = cluster.leases().await.into_values().filter_map(|lease| lease.ttl);
     assert!(ttls.min() > Some(Duration::from_mins(1430)), "the leases are renewed");
 
-    let path = format!("{PREFIX}/subnets/{}", subnets[0]);
-    cluster.keys.delete(&path, DELETE).await.unwrap();
+    cluster.revoke(&subnets[0]).await;
     cluster.is_connected(2).await;
 
     cluster.keys.set_reachable(false);
@@ -214,7 +217,7 @@ async fn subnet_survives_revocations_outages_and_restarts() {
     cluster.is_connected(2).await;
 
     cluster.nodes[&1].stop.cancel();
-    cluster.keys.delete(&path, DELETE).await.unwrap();
+    cluster.revoke(&subnets[0]).await;
     cluster.start(1, 1);
     cluster.is_connected(2).await;
     assert_eq!([cluster.subnet_of(1).await, cluster.subnet_of(2).await], subnets);
@@ -230,7 +233,7 @@ async fn machine_keeps_its_subnet_from_another_with_its_address() {
     assert_eq!(cluster.subnet_of(3).await, "");
     // Without its rival, the new machine takes the address and the subnet.
     cluster.nodes.remove(&1).unwrap().stop.cancel();
-    cluster.keys.delete(&format!("{PREFIX}/subnets/{subnet}"), DELETE).await.unwrap();
+    cluster.revoke(&subnet).await;
     cluster.is_connected(2).await;
     assert_ne!(cluster.subnet_of(3).await, "");
 }
@@ -394,8 +397,7 @@ async fn chain_that_drops_is_opened_or_named() {
 
 #[tokio::test(start_paused = true)]
 async fn node_without_the_store_joins_through_another_daemon() {
-    let mut cluster =
-        Cluster::new(r#"{"Network":"10.42.0.0/16","Backend":{"Type":"host-gw"}}"#).await;
+    let mut cluster = Cluster::new(&network("10.42", r#"{"Type":"host-gw"}"#)).await;
     let net = Arc::new(MemoryNet::default());
     let address = "10.0.0.1:8080".parse().unwrap();
     let server = Server {
@@ -416,6 +418,6 @@ async fn node_without_the_store_joins_through_another_daemon() {
     cluster.is_connected(3).await;
     let gone = cluster.subnet_of(1).await;
     cluster.nodes.remove(&1).unwrap().stop.cancel();
-    cluster.keys.delete(&format!("{PREFIX}/subnets/{gone}"), DELETE).await.unwrap();
+    cluster.revoke(&gone).await;
     cluster.is_connected(2).await;
 }

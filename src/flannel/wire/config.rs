@@ -195,10 +195,6 @@ mod tests {
         assert_eq!(ranges.collect::<Vec<_>>().join(" "), expected, "{text}");
     }
 
-    fn refused(text: &str, expected: &str) {
-        assert_eq!(NetworkConfig::parse(text).unwrap_err().to_string(), expected, "{text}");
-    }
-
     /// The ranges are those in `testbed/golden/flannel-0.20.txt`.
     #[test]
     fn range_follows_from_the_network() {
@@ -291,7 +287,7 @@ mod tests {
                 "`Backend.MTU` is 5: the minimum is 68",
             ),
         ] {
-            refused(text, expected);
+            assert_eq!(NetworkConfig::parse(text).unwrap_err().to_string(), expected, "{text}");
         }
     }
 
