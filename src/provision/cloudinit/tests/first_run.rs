@@ -387,7 +387,7 @@ async fn user_is_created_plainly_if_useradd_refuses() {
     assert_eq!(failures, ["`useradd` for `ada` exited with code 3: useradd: invalid shell '/x'"]);
     assert_eq!(
         lab.ran()[1..],
-        ["useradd --password * --create-home ada <>".to_owned(), set_keys("ada", &[ED25519]),]
+        ["useradd --password * --create-home ada <>".to_owned(), set_keys("ada", &[ED25519])]
     );
     assert!(lab.at("/a").exists());
 }
