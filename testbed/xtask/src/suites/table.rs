@@ -232,7 +232,7 @@ mod tests {
 
     #[test]
     fn modules_with_peers_or_namespaces_are_not_quick() {
-        let signs = r"peers\(\)|stock_etcdctl|stock_clients|python3|Sandbox|unshare";
+        let signs = r"peers\(\)|stock_etcdctl|stock_clients|python3|Sandbox|unshare|\bnamespace\(";
         for (suite, filter) in [("cli", CLI_SANDBOX), ("cluster", CLUSTER_PEERS)] {
             let files = Invocation::line(&format!("grep -rlE {signs} testbed/suites/{suite}"))
                 .text()
