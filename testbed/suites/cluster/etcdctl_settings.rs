@@ -12,6 +12,9 @@ use testbed::wait;
 fn etcdctl(member: &Member, line: &str) -> Program {
     let (api, line) =
         line.strip_prefix("ETCDCTL_API=").map_or(("3", line), |rest| rest.split_at(1));
+    // A busy disk may take longer than the two seconds of v2.
+    let patient = line.replacen("etcdctl", "etcdctl --timeout 30s --total-timeout 30s", 1);
+    let line = if api == "2" { &patient } else { line };
     Program::new(testbed::binary())
         .env("ETCDCTL_API", api)
         .env("ETCDCTL_ENDPOINTS", format!("http://{}", member.client))
