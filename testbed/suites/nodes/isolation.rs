@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use base::random::Random;
 use serde_json::{Map, Value, json};
 use testbed::hosting::Hosting;
-use testbed::machine::Machine as _;
 use testbed::net::Net;
 use testbed::operator::with_agent;
 use testbed::progress::{Steps, say};
