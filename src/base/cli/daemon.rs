@@ -102,8 +102,10 @@ pub fn start_logging_to(level: &str, encoding: Encoding, outputs: &[String]) -> 
     Ok(())
 }
 
-/// Logs the failure that ends `program`, and the hint as a line of its own.
+/// Logs the failure that ends `program`, and the hint as a line of its own. The failure also becomes the status of the
+/// service, which the check of a boot passes on to the old system.
 pub fn log_failure(program: &str, error: &impl Hint) {
+    notify_status(&chain(error));
     tracing::error!("{program}: {}", chain(error));
     if let Some(hint) = error.hint() {
         tracing::error!("hint: {hint}");

@@ -59,8 +59,6 @@ pub(super) fn run(matches: &ArgMatches, watcher: Watcher, output: &mut Output) -
             never = watcher(found) => match never {},
         };
         let Err(error) = ended else { return Exit::Ok };
-        // The check of the boot passes it on to the old system.
-        daemon::notify_status(&error.to_string());
         daemon::log_failure(NAME, &error);
         Exit::Failure
     })
