@@ -6,7 +6,9 @@
 
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
 use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
 use http::StatusCode;
 
 use crate::wire::calls::CallRoute;
@@ -14,9 +16,8 @@ use base::http::client::{HttpClient, Request};
 use base::url::{Origin, Url};
 use base::wait;
 
-/// Timeout for one request. A member that does not answer counts as new enough.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for any member to answer. A daemon may start before the network is up.
+/// Time for all members to answer. A daemon may start before the network is up. A silent member counts as new enough.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -25,25 +26,30 @@ pub struct SkippedRelease {
     member: Origin,
 }
 
-/// Fails if a member runs a release before 0.3.0. `client_urls` finds the members.
-pub async fn refuse<F: Future<Output = Vec<Url>>>(
+/// Fails if a member runs a release before 0.3.0. `members` finds the client URLs of each; none until it can tell.
+pub async fn refuse<F: Future<Output = Vec<Vec<Url>>>>(
     http: &HttpClient,
-    client_urls: impl Fn() -> F,
+    members: impl Fn() -> F,
 ) -> Result<(), SkippedRelease> {
-    let ask = || async {
-        let urls = client_urls().await;
-        let verdicts = join_all(urls.iter().map(|url| is_too_old(http, url))).await;
-        Ok::<_, !>(
-            urls.into_iter()
-                .zip(verdicts)
-                .filter_map(|(url, is_old)| Some((url, is_old?)))
-                .collect::<Vec<_>>(),
-        )
+    let ask_all = || async {
+        let verdicts = join_all(members().await.iter().map(|urls| ask(http, urls))).await;
+        Ok::<_, !>(verdicts)
     };
-    let Ok(answers) = wait::until(ANSWER_TIMEOUT, ask, |all| !all.is_empty()).await;
+    let is_decided = |all: &Vec<Option<Result<(), SkippedRelease>>>| {
+        let all_answer = !all.is_empty() && all.iter().all(Option::is_some);
+        all_answer || all.iter().flatten().any(Result::is_err)
+    };
 
-    let old = answers.into_iter().find(|(_, is_old)| *is_old);
-    old.map_or(Ok(()), |(url, _)| Err(SkippedRelease { member: url.origin }))
+    let Ok(verdicts) = wait::until(ANSWER_TIMEOUT, ask_all, is_decided).await;
+    verdicts.into_iter().flatten().collect()
+}
+
+/// Returns the verdict on one member; `None` if none of its URLs answers.
+async fn ask(http: &HttpClient, urls: &[Url]) -> Option<Result<(), SkippedRelease>> {
+    let answers: FuturesUnordered<_> =
+        urls.iter().map(async |url| Some((url, is_too_old(http, url).await?))).collect();
+    let (url, is_old) = answers.filter_map(std::future::ready).next().await?;
+    Some(if is_old { Err(SkippedRelease { member: url.origin.clone() }) } else { Ok(()) })
 }
 
 /// Asks a client port; `None` without an answer.
@@ -69,6 +75,7 @@ mod tests {
 
     use axum::Router;
     use axum::routing::get;
+    use tokio::time::Instant;
 
     use super::*;
     use base::http::listen;
@@ -79,24 +86,28 @@ mod tests {
     const STOCK: &str =
         "# TYPE etcd_server_version gauge\netcd_server_version 1\ngo_goroutines 9\n";
 
-    /// Asks a cluster of a member that is down, and of one that gives these answers after some seconds.
+    /// Asks a new member, which also has a dead URL, and one that gives these answers after some seconds.
     async fn verdict(call: StatusCode, metrics: &'static str) -> Result<(), SkippedRelease> {
-        let router = Router::new()
-            .route("/metrics", get(async move || metrics))
-            .fallback(async move || call);
-
         let (net, tasks) = (MemoryNet::default(), Tasks::default());
-        let member = async {
-            tokio::time::sleep(ANSWER_TIMEOUT / 2).await;
-            let incoming = net.bind(&Address::Tcp(([127, 0, 0, 1], 2).into())).await.unwrap();
+        let serve = async |port: u16, call: StatusCode| {
+            let router = Router::new()
+                .route("/metrics", get(async move || metrics))
+                .fallback(async move || call);
+            let incoming = net.bind(&Address::Tcp(([127, 0, 0, 1], port).into())).await.unwrap();
             listen::serve(incoming, router, &tasks);
         };
-
-        let http = HttpClient::new(Arc::new(net.clone()));
-        let urls = || async {
-            [1, 2].map(|port| format!("http://127.0.0.1:{port}").parse().unwrap()).into()
+        serve(1, StatusCode::FORBIDDEN).await;
+        let slow = async {
+            tokio::time::sleep(ANSWER_TIMEOUT / 2).await;
+            serve(2, call).await;
         };
-        tokio::join!(member, refuse(&http, urls)).1
+
+        let (http, started) = (HttpClient::new(Arc::new(net.clone())), Instant::now());
+        let url = |port: u16| format!("http://127.0.0.1:{port}").parse().unwrap();
+        let members = || async { vec![vec![url(3), url(1)], vec![url(2)]] };
+        let verdict = tokio::join!(slow, refuse(&http, members)).1;
+        assert!(started.elapsed() < ANSWER_TIMEOUT, "it waits although all have answered");
+        verdict
     }
 
     #[tokio::test(start_paused = true)]

@@ -58,10 +58,16 @@ pub(super) async fn check_members(agent: &Agent) -> Result<()> {
         return Ok(());
     }
     let Some(identity) = agent.read::<Identity>(IDENTITY)? else { return Ok(()) };
-    write_certificates(agent, &identity)?;
+    // This list was current before the reboot, and is empty until the worker has joined. That of the config may have
+    // retired members, for which each trial would wait.
+    let members: Vec<_> = identity.members.urls().into_iter().map(|url| vec![url]).collect();
+    if members.is_empty() {
+        return Ok(());
+    }
 
+    write_certificates(agent, &identity)?;
     let http = Store::new(agent.tls(), Vec::new())?.api.http;
-    Ok(skipped_release::refuse(&http, || async { identity.members.urls() }).await?)
+    Ok(skipped_release::refuse(&http, || async { members.clone() }).await?)
 }
 
 /// Runs until the future is dropped.

@@ -31,7 +31,6 @@ use crate::server::version::CLUSTER_VERSION;
 use crate::server::{peer, v2, v3};
 use crate::trust::securing::Securing;
 use crate::trust::{Provenance, Trust, Unknown};
-use base::disk;
 use base::exit::Hint;
 use base::http::client::HttpClient;
 use base::http::listen::{self, ConnectionLimit};
@@ -266,16 +265,11 @@ pub async fn run(
         tracing::warn!(flag, why, "flag has no effect");
     }
     stock_data::refuse(&*context.seams.disk, &config)?;
-    if disk::exists(&*context.seams.disk, TRIAL_MARK.as_ref()).unwrap_or(false) {
-        let http = HttpClient::new(to_members(&context, &config)?);
-        // The check of the boot passes the status on to the old system.
-        let report =
-            |old: &SkippedRelease| (context.notify)(Notification::Status(&old.to_string()));
-        let checked = stop
-            .run_until_cancelled(trial::check_members(&context.seams.disk, &http, &config))
-            .await;
-        let Some(checked) = checked else { return Ok(()) };
-        checked.inspect_err(report)?;
+    if trial::is_on(&*context.seams.disk) {
+        let net = to_members(&context, &config)?;
+        let check = trial::check_members(&context.seams.disk, net, &config);
+        let Some(checked) = stop.run_until_cancelled(check).await else { return Ok(()) };
+        checked?;
     }
 
     if config.heals {

@@ -7,14 +7,22 @@ use crate::daemon::config::Config;
 use crate::daemon::data_dir::Identity;
 use crate::daemon::existing_cluster::query_all;
 use crate::proxy::peer_urls_file::PeerUrlsFile;
-use base::disk::Disk;
+use base::disk::{self, Disk};
 use base::http::client::HttpClient;
+use base::image::TRIAL_MARK;
+use base::net::Net;
+use rpc::members_http::Member;
 use rpc::skipped_release::{self, SkippedRelease};
+
+/// Returns `true` while the system is on trial.
+pub(super) fn is_on(disk: &dyn Disk) -> bool {
+    disk::exists(disk, TRIAL_MARK.as_ref()).unwrap_or(false)
+}
 
 /// Fails if the cluster in the data directory has a member before 0.3.0.
 pub(super) async fn check_members(
     disk: &Arc<dyn Disk>,
-    http: &HttpClient,
+    to_members: Arc<dyn Net>,
     config: &Config,
 ) -> Result<(), SkippedRelease> {
     let peers = known_peers(disk, config);
@@ -22,12 +30,19 @@ pub(super) async fn check_members(
         return Ok(());
     }
 
-    let client_urls = || async {
-        let members = query_all(http, &peers).await.into_iter().flat_map(|cluster| cluster.members);
-        let urls: BTreeSet<_> = members.flat_map(|member| member.client_urls).collect();
-        urls.iter().filter_map(|url| url.parse().ok()).collect()
+    let http = HttpClient::new(to_members);
+    let others = || async {
+        let members =
+            query_all(&http, &peers).await.into_iter().flat_map(|cluster| cluster.members);
+        // This member does not serve yet, and one without client URLs has never done so.
+        let serves = |member: &Member| {
+            let is_own = member.peer_urls.iter().any(|url| config.advertise_peer.contains(url));
+            !is_own && !member.client_urls.is_empty()
+        };
+        let urls: BTreeSet<_> = members.filter(serves).map(|member| member.client_urls).collect();
+        urls.iter().map(|urls| urls.iter().filter_map(|url| url.parse().ok()).collect()).collect()
     };
-    skipped_release::refuse(http, client_urls).await
+    skipped_release::refuse(&http, others).await
 }
 
 /// Returns the peer URLs of the others in the data directory of a member or a proxy. It writes nothing.
