@@ -106,12 +106,12 @@ impl Survey {
         let mut known =
             Known { deployed: state.files(), scaled: state.scaled(), ..Known::default() };
         secrets::read(cluster, &stack, &mut known, report).await?;
-        isolation::choose(cluster, &stack, &state, &mut known).await?;
+        isolation::choose(cluster, (request, &stack), &state, &mut known).await?;
         guards::choose(cluster, (&stack, &state), &mut known, report).await?;
 
         // Only a service whose image has changed gets the stamp.
-        let pulled_at = request.stamp.clone();
-        let request = Request { stamp: None, ..request.clone() };
+        let mut request = request.clone();
+        let pulled_at = request.stamp.take();
         let stack = sources.translate(&request, &known)?;
 
         if state.switches(&stack) {

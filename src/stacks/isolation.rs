@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::cluster::Cluster;
-use crate::compose::{DeployedNetwork, EXTERNAL_KEY, Known, Stack};
+use crate::compose::{DeployedNetwork, EXTERNAL_KEY, Known, Request, Stack};
 use crate::error::{Result, StackError, SwitchObstacle};
 use crate::members::Member;
 use crate::progress::{Report, Warning};
@@ -78,12 +78,12 @@ impl ClusterState {
 /// Finds the isolation for a request without `--isolate`: a deployed stack stays as it is, and a new one follows the cluster.
 pub(crate) async fn choose(
     cluster: &Cluster,
-    stack: &Stack,
+    (request, stack): (&Request, &Stack),
     state: &ClusterState,
     known: &mut Known,
 ) -> Result<()> {
     known.isolates = state.modes().map(|(_, mode)| mode).max();
-    if known.isolates.is_none() && isolates_new_stacks(cluster, state).await? {
+    if request.isolates.or(known.isolates).is_none() && isolates_new_stacks(cluster, state).await? {
         known.isolates = Some(true);
     }
 
