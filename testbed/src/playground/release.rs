@@ -2,11 +2,12 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _, SeekFrom};
-use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use base::cli::output::Output;
-use base::image::{RootHash, gpt};
+use base::image::RootHash;
+use update::installer::partition_table;
 use update::installer::release::{IMAGE, PROGRAM, Release};
 
 use super::STEP_TIMEOUT;
@@ -48,14 +49,8 @@ pub async fn unpack(release: &str, key: Option<&Path>) -> Result<PathBuf, LabErr
 /// Copies the partition of `/usr` to a file.
 fn copy_usr(disk: &Path, hash: &RootHash, to: &Path) -> io::Result<()> {
     let mut disk = File::open(disk)?;
-    let read = |at, count| {
-        let mut bytes = vec![0; count];
-        disk.read_exact_at(&mut bytes, at).ok().map(|()| bytes)
-    };
-    let table = gpt::read_copy(SECTOR_BYTES, disk.metadata()?.len() / SECTOR_BYTES, read);
-    let all =
-        table.and_then(|(_, header, entries)| gpt::partitions(&gpt::header(&header)?, &entries));
-    let usr = all.into_iter().flatten().find(|partition| partition.uuid == hash.usr_uuid());
+    let usr =
+        partition_table(&disk).into_iter().find(|partition| partition.uuid == hash.usr_uuid());
     let place =
         usr.ok_or_else(|| io::Error::other("it has no partition for /usr"))?.bytes(SECTOR_BYTES);
 
