@@ -15,7 +15,7 @@ use crate::mirror::{self, Change};
 use crate::wire::calls::{ANSWER_TIMEOUT, CallRoute, ITSELF, PROTOCOL, Rank, Ring, Topic};
 use crate::wire::report::sentence;
 use base::http::upgrade::{self, UpgradeError};
-use base::net::tls::is_own_certificate_refused;
+use base::net::tls::means_no_access;
 use base::net::{self, Address, Incoming, Io, Net};
 use base::tasks::Tasks;
 use base::url::Url;
@@ -98,7 +98,7 @@ async fn connect(
         .await
     {
         Ok(io) => return Ok(io),
-        Err(UpgradeError::Connection(error)) if is_own_certificate_refused(&error) => {
+        Err(UpgradeError::Connection(error)) if means_no_access(&error) => {
             return Err(CallError::Untrusted(error.to_string()));
         }
         Err(UpgradeError::Connection(error)) => return Err(CallError::NoMember(error.to_string())),

@@ -16,6 +16,7 @@ use crate::wire::trust::REPORTS;
 use base::exit::chain;
 use base::http::client::{HttpClient, Request, Response};
 use base::interfaces::is_public;
+use base::net::tls::means_no_access;
 use base::url::{Origin, Url};
 
 /// Timeout for the advertised URL of a member that may answer at another one.
@@ -67,13 +68,15 @@ struct Members {
 }
 
 /// No endpoint has sent a valid response.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, thiserror::Error)]
 #[error("{}", reasons.join("; "))]
 pub struct NoAnswer {
     /// Causes, in the order of the endpoints.
     pub reasons: Vec<String>,
     /// `true` if at least one endpoint has sent an invalid response.
     pub got_response: bool,
+    /// `true` if a handshake has shown that the client needs another certificate.
+    pub has_no_access: bool,
 }
 
 /// Failed change of the members.
@@ -259,7 +262,7 @@ impl MembersClient {
                 Ok(response) => return Err(refused(endpoint, &response)),
             }
         }
-        Err(NoAnswer { reasons, got_response: false }.into())
+        Err(NoAnswer { reasons, ..NoAnswer::default() }.into())
     }
 
     pub async fn add(
@@ -270,7 +273,7 @@ impl MembersClient {
         let body = self.change(endpoints, &Change::add(peer_urls)).await?;
         serde_json::from_slice(&body).map_err(|error| {
             let reasons = vec![format!("the answer is not a member: {error}")];
-            NoAnswer { reasons, got_response: true }.into()
+            NoAnswer { reasons, got_response: true, ..NoAnswer::default() }.into()
         })
     }
 
@@ -304,11 +307,14 @@ impl MembersClient {
         endpoints: &[Url],
         path: &str,
     ) -> Result<T, NoAnswer> {
-        let mut failed = NoAnswer { reasons: Vec::new(), got_response: false };
+        let mut failed = NoAnswer::default();
         for endpoint in endpoints {
             let request = Request::get(endpoint.below(path)).within(self.deadline);
             match self.http.call(&endpoint.origin, request).await {
-                Err(error) => failed.reasons.push(chain(&error)),
+                Err(error) => {
+                    failed.reasons.push(chain(&error));
+                    failed.has_no_access |= means_no_access(&error);
+                }
                 Ok(response) => match parse(endpoint, &response) {
                     Ok(answer) => return Ok(answer),
                     Err(reason) => {

@@ -28,6 +28,7 @@ use rpc::members_http::Member;
 use rpc::mirror::{Change, Values};
 use rpc::wire::settings::{Settings, UPDATES_PAUSED};
 use rpc::wire::trust::REPORTS;
+use update::locksmith::members::UnknownMembers;
 use update::wire::locksmith::Holder;
 
 /// Age of the last proof of a quorum at which the copies of the store's keys are no evidence any more.
@@ -51,7 +52,7 @@ pub(crate) struct Findings {
     pub(crate) quorum: Contact,
     /// Time of the last proof of a quorum.
     pub(crate) confirmed_at: Option<Timestamp>,
-    pub(crate) members: Option<Result<Checked, String>>,
+    pub(crate) members: Option<Result<Checked, UnknownMembers>>,
     /// Id of the store's leader.
     pub(crate) leader: String,
     pub(crate) upkeep: Option<Upkeep>,

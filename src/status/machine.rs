@@ -19,7 +19,7 @@ use crate::promises::{Promise, Row};
 use crate::reports::SETTINGS_COMMAND;
 use crate::services;
 use crate::snapshots::LastSnapshot;
-use crate::standing::{self, STORE_COMMAND, Standing};
+use crate::standing::{self, CONTEXT_COMMAND, STORE_COMMAND, Standing};
 use crate::table::Table;
 use crate::updates::{add_age, add_reboots, add_results};
 use crate::watcher::{self, OwnBalancer};
@@ -131,10 +131,10 @@ pub(crate) async fn all(access: &Result<Arc<ClusterAccess>, String>) -> Table {
             add_reboots(&mut updates, stored.reboots.as_ref(), now);
             rows.extend(stored.rows(inventory, &names, is_secured, now));
         }
-        Some(Err(why)) => rows.push(standing::out_of_reach(why)),
+        Some(Err(why)) => rows.push(Row::silent(Promise::Store, why, STORE_COMMAND)),
         None if fleet.is_none() && network.is_none() && !Path::new(OWN_SYSTEM).exists() => {
             let why = "no context is in use, and this is no machine of a cluster";
-            rows.push(Row::silent(Promise::Store, why, "corebox context list"));
+            rows.push(Row::silent(Promise::Store, why, CONTEXT_COMMAND));
         }
         None => {}
     }
@@ -333,7 +333,8 @@ async fn ask_store(access: &Result<Arc<ClusterAccess>, String>) -> Result<Stored
         read(keys, settings::SETTINGS),
         read(keys, &report),
     );
-    let (members, reboots) = (members?, reboots.ok().and_then(Result::ok));
+    let members = members.map_err(|why| why.to_string())?;
+    let reboots = reboots.ok().and_then(Result::ok);
     Ok(Stored {
         members,
         standing,

@@ -178,7 +178,7 @@ impl Sources {
                     // The members stay what they were, but none of them answers.
                     (Err(why), Some(Ok(known))) => Ok(known
                         .into_iter()
-                        .map(|(member, _)| (member, Err(why.clone())))
+                        .map(|(member, _)| (member, Err(why.to_string())))
                         .collect()),
                     (checked, _) => checked,
                 });

@@ -10,19 +10,20 @@ use crate::observer::TIMEOUT;
 use crate::promises::{Promise, Row};
 use base::cli::context::Context;
 use base::clock::Timestamp;
-use base::net::tls::tells_of_no_access;
 use cluster::store::Store;
 use rpc::members_http::{Health, Member, MembersClient};
 use rpc::wire::trust::ClusterIdentity;
-use update::locksmith::members::Members;
+use update::locksmith::members::{Members, UnknownMembers};
 
 /// Command that tells more about the store.
 pub(crate) const STORE_COMMAND: &str = "etcdctl cluster-health";
+/// Command for a user who lacks access to it.
+pub(crate) const CONTEXT_COMMAND: &str = "corebox context list";
 
 /// Returns the row of a store whose members are not known.
-pub(crate) fn out_of_reach(why: &str) -> Row {
-    let command = if tells_of_no_access(why) { "corebox context list" } else { STORE_COMMAND };
-    Row::silent(Promise::Store, why, command)
+pub(crate) fn out_of_reach(why: &UnknownMembers) -> Row {
+    let command = if why.0.has_no_access { CONTEXT_COMMAND } else { STORE_COMMAND };
+    Row::silent(Promise::Store, &why.to_string(), command)
 }
 
 /// Returns the row with the results of the members' checks. The caller knows their time.

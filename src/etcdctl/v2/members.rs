@@ -111,7 +111,7 @@ impl Session {
     ) -> CommandResult<T> {
         let late = || NoAnswer {
             reasons: vec!["the total timeout has passed".to_owned()],
-            got_response: false,
+            ..NoAnswer::default()
         };
         let answer = tokio::time::timeout(self.settings.total, change).await;
         match answer.unwrap_or_else(|_| Err(late().into())) {

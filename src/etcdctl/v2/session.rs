@@ -191,7 +191,7 @@ impl Session {
         let listed = client.list(&self.settings.endpoints);
         tokio::time::timeout(self.settings.total, listed).await.unwrap_or_else(|_| {
             let reasons = vec!["the total timeout has passed".to_owned()];
-            Err(NoAnswer { reasons, got_response: false })
+            Err(NoAnswer { reasons, ..NoAnswer::default() })
         })
     }
 

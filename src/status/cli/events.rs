@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
-use crate::observer::last_known;
+use crate::observer::{TIMEOUT, last_known};
 use base::cli::output::{Format, Listing, Output, format_argument};
 use base::cli::runtime;
 use base::clock::{Clock as _, SystemClock, Timestamp};
 use base::exit::Exit;
-use base::net::tls::tells_of_no_access;
 use base::tasks::Tasks;
 use fleet_api::wire::RegistryPaths;
 use fleet_api::wire::events::{Event, printable};
+use rpc::members_http::MembersClient;
 use rpc::mirror::{self, Change, Values};
 use update::cli::locksmith::ClusterAccess;
 
@@ -54,9 +54,10 @@ pub(super) fn run(matches: &ArgMatches, output: &mut Output) -> Result<Exit, Str
             let mut events = match &change {
                 Change::Lost { why } => {
                     // A revocation first shows as a closed connection.
-                    let failure = access.keys.confirm("/").await.err().map(|it| it.to_string());
-                    if let Some(refusal) = failure.filter(|text| tells_of_no_access(text)) {
-                        return Err(refusal);
+                    let client = MembersClient::new(access.members.http.clone(), TIMEOUT);
+                    let failure = client.list(&access.members.endpoints).await.err();
+                    if let Some(refusal) = failure.filter(|failure| failure.has_no_access) {
+                        return Err(refusal.to_string());
                     }
                     output.complain(format_args!("waiting for the store: {why}"));
                     continue;

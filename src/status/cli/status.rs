@@ -10,8 +10,8 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use crate::machine;
 use crate::names::Names;
 use crate::observer::{Observer, Pace};
-use crate::promises::{Problem, Verdict};
-use crate::standing;
+use crate::promises::{Problem, Promise, Row, Verdict};
+use crate::standing::CONTEXT_COMMAND;
 use crate::table::{Line, Table};
 use base::cli::local_store::LocalStore;
 use base::cli::output::{Format, Listing, Output, format_argument};
@@ -73,7 +73,10 @@ pub(super) fn run(matches: &ArgMatches, output: &mut Output) -> Exit {
 async fn of_context(access: &Result<Arc<ClusterAccess>, String>) -> Table {
     let access = match access {
         Ok(access) => access,
-        Err(why) => return Table::new(vec![standing::out_of_reach(why)], &Names::default()),
+        Err(why) => {
+            let row = Row::silent(Promise::Store, why, CONTEXT_COMMAND);
+            return Table::new(vec![row], &Names::default());
+        }
     };
     let tasks = Tasks::default();
     let findings = Observer::start(access, Pace::CALM, &tasks).await.findings;
@@ -129,7 +132,6 @@ fn write_problem(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::promises::{Promise, Row};
 
     fn shown(rows: &[Row]) -> String {
         screen(&Table::new(rows.to_vec(), &Names::default()), Timestamp::from_secs(5))

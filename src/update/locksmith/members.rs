@@ -10,10 +10,15 @@ use base::http::client::HttpClient;
 use base::url::Url;
 use rpc::keys::Keys as _;
 use rpc::keys_http::KeysClient;
-use rpc::members_http::{Member, MembersClient};
+use rpc::members_http::{Member, MembersClient, NoAnswer};
 
 /// Time in which a member must have applied all that the cluster has committed.
 const TIMEOUT: Duration = Duration::from_secs(15);
+
+/// No endpoint has listed the members.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("the members are not known: {0}")]
+pub struct UnknownMembers(pub NoAnswer);
 
 /// Members of the store.
 #[derive(Debug, Clone)]
@@ -27,7 +32,8 @@ pub struct Members {
 impl Members {
     /// Returns an error unless each member answers a read with a quorum, which one that is behind cannot.
     pub async fn check(&self) -> Result<(), MachineError> {
-        let each = self.each(TIMEOUT).await.map_err(MachineError::Members)?;
+        let each =
+            self.each(TIMEOUT).await.map_err(|why| MachineError::Members(why.to_string()))?;
         each.into_iter().try_for_each(|(_, health)| health.map_err(MachineError::Members))
     }
 
@@ -35,11 +41,9 @@ impl Members {
     pub async fn each(
         &self,
         deadline: Duration,
-    ) -> Result<Vec<(Member, Result<(), String>)>, String> {
+    ) -> Result<Vec<(Member, Result<(), String>)>, UnknownMembers> {
         let client = MembersClient::new(self.http.clone(), deadline);
-        let listed = client.list_as_reached(&self.endpoints).await;
-        let members = listed
-            .map_err(|why| format!("the members are not known: {}", why.reasons.join("; ")))?;
+        let members = client.list_as_reached(&self.endpoints).await.map_err(UnknownMembers)?;
         let checked = join_all(members.iter().map(|member| self.check_one(member, deadline))).await;
         Ok(members.into_iter().zip(checked).collect())
     }

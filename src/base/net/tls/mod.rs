@@ -46,7 +46,7 @@ pub use files::{KeyPair, certified_key, read as read_key_file};
 pub use holder::{Holder, revoked_serials};
 pub use issue::{Authority, Issued, Subject, Validity, self_signed, uncertified};
 pub use protocol::{ProtocolError, Protocols};
-pub use refusal::{is_own_certificate_refused, tells_of_no_access};
+pub use refusal::means_no_access;
 pub use role::{Ended, Role, RoleHolder, RoleRules};
 pub use secret::Secret;
 pub use server::{CertificateSlot, ClientCertificate, ClientRules, ServerTls, ServerTlsOptions};

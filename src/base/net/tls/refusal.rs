@@ -23,7 +23,8 @@ pub(super) const SHORT_KEY: &str = "it has an RSA key with fewer than 2048 bits"
 pub(super) const NO_NAMES: &str =
     "it names no host: it needs a `subjectAltName`, because the common name does not count";
 
-const OTHER_AUTHORITY: &str = "another one of that name";
+const OTHER_AUTHORITY: &str = "the server's certificate is refused: no trusted CA has signed it, but another one of that name; \
+    if a rotation of the cluster's secret has cut this context off, `corebox access add` makes a new one";
 
 /// Other end of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -104,19 +105,19 @@ pub(super) const fn of_list(error: &webpki::Error) -> &'static str {
     }
 }
 
-/// The other side has refused this side's certificate, as one that is revoked or has expired.
+/// The other side refuses this side's certificate, or the server has the CA of another secret.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct OwnCertificateRefused(String);
+struct NoAccess(String);
 
-/// Returns `true` if a connection has failed because the other side refuses this side's certificate.
-pub fn is_own_certificate_refused(error: &io::Error) -> bool {
-    matches!(error.get_ref(), Some(inner) if inner.is::<OwnCertificateRefused>())
-}
-
-/// Returns `true` for the text of a failed connection that only another certificate or context mends.
-pub fn tells_of_no_access(text: &str) -> bool {
-    text.contains("the server refuses the client's certificate") || text.contains(OTHER_AUTHORITY)
+/// Returns `true` for a failed connection that only another certificate or context mends.
+pub fn means_no_access(error: &(dyn std::error::Error + 'static)) -> bool {
+    // The `source` of an I/O error passes over the error that it wraps.
+    let cause = match error.downcast_ref::<io::Error>() {
+        Some(error) => error.get_ref().map(|wrapped| wrapped as _),
+        None => error.source(),
+    };
+    error.is::<NoAccess>() || cause.is_some_and(means_no_access)
 }
 
 /// Replaces a TLS error by a sentence.
@@ -127,6 +128,10 @@ pub(super) fn explained(error: io::Error, remote: Remote) -> io::Error {
     };
     let Some(inner) = error.get_ref().and_then(|inner| inner.downcast_ref()) else { return error };
     let sentence = match inner {
+        // The CAs of all secrets have one name.
+        Error::InvalidCertificate(CertificateError::BadSignature) if remote == Remote::Server => {
+            return io::Error::new(error.kind(), NoAccess(OTHER_AUTHORITY.to_owned()));
+        }
         Error::InvalidCertificate(why) => {
             format!("the {other}'s certificate is refused: {}", cause(why, other))
         }
@@ -134,7 +139,7 @@ pub(super) fn explained(error: io::Error, remote: Remote) -> io::Error {
         Error::AlertReceived(alert) => match alerted(*alert) {
             Some(why) => {
                 let sentence = format!("the {other} refuses the {own}'s certificate: {why}");
-                return io::Error::new(error.kind(), OwnCertificateRefused(sentence));
+                return io::Error::new(error.kind(), NoAccess(sentence));
             }
             None => format!(
                 "the {other} ends the connection with the TLS alert {}; perhaps the two have no version or cipher suite in common",
@@ -168,11 +173,6 @@ fn cause(error: &CertificateError, holder: &str) -> String {
         }
         CertificateError::Revoked => "it is revoked".to_owned(),
         CertificateError::Expired => "it has expired".to_owned(),
-        // The CAs of all secrets have one name.
-        CertificateError::BadSignature if holder == "server" => format!(
-            "no trusted CA has signed it, but {OTHER_AUTHORITY}; if a rotation of the cluster's secret has cut \
-             this context off, `corebox access add` makes a new one"
-        ),
         CertificateError::UnknownIssuer | CertificateError::BadSignature => format!(
             "no trusted CA has signed it; perhaps the file with the {holder}'s CA is not named, or is another one"
         ),
