@@ -5,53 +5,42 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::{IpNet, Ipv4Net};
-use serde::Deserialize;
-use serde::de::IgnoredAny;
 use serde_json::{Map, Value};
 
 use crate::trust::rights::{Denied, KeyWrite, Rights, Verdict, require};
-use crate::trust::worker_keys::{OTHER_ADDRESS, is_pinned, parsed};
+use crate::trust::worker_keys::{OTHER_ADDRESS, OTHER_FORMAT, is_pinned, parsed, parsed_strictly};
 use rpc::wire::isolation::{self, ADDRESSES_MAX, Claims, RANGE_KEY};
 use rpc::wire::prefixes::NETWORK;
+use rpc::wire::subnet_lease::Attributes as Lease;
 use store::tree_v2::Depth;
 
 /// Leases of one machine. It has a second one while the network is renumbered.
 const LEASES_MAX: usize = 2;
 
-/// flannel in Go takes a field in any case, so no other spelling may pass.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Lease {
-    #[serde(rename = "PublicIP")]
-    ipv4: Option<IpAddr>,
-    #[serde(rename = "PublicIPv6")]
-    ipv6: Option<IpAddr>,
-    #[serde(rename = "MachineID")]
-    machine: Option<String>,
-    #[serde(rename = "BackendType")]
-    _kind: Option<IgnoredAny>,
-    #[serde(rename = "BackendData")]
-    data: Option<Map<String, Value>>,
-    #[serde(rename = "BackendV6Data")]
-    data_v6: Option<Map<String, Value>>,
+/// Parses a worker's lease. flannel in Go takes a field in any case, so no other spelling may pass.
+fn new_lease(text: &str) -> Option<Lease> {
+    let lease: Lease = parsed_strictly(text)?;
+    // Data of another shape would escape the comparison of its identities.
+    let is_plain = backend_data(&lease).all(Value::is_object);
+    is_plain.then_some(lease)
 }
 
-impl Lease {
-    /// Returns the keys and hardware addresses by which tunnels tell machines apart, each in one spelling.
-    fn identities(&self) -> Vec<String> {
-        let identity =
-            |(name, value): (&String, &Value)| match (&*name.to_lowercase(), value.as_str()?) {
-                ("publickey", key) => Some(key.to_owned()),
-                ("vtepmac", mac) => Some(format!(
-                    "{:?}",
-                    mac.split(':')
-                        .map(|part| u8::from_str_radix(part, 16).ok())
-                        .collect::<Vec<_>>()
-                )),
-                _ => None,
-            };
-        self.data.iter().chain(&self.data_v6).flatten().filter_map(identity).collect()
-    }
+fn backend_data(lease: &Lease) -> impl Iterator<Item = &Value> {
+    lease.backend_data.iter().chain(&lease.backend_v6_data)
+}
+
+/// Returns the keys and hardware addresses by which tunnels tell machines apart, each in one spelling.
+fn identities(lease: &Lease) -> Vec<String> {
+    let octets = |mac: &str| -> Vec<_> {
+        mac.split(':').map(|part| u8::from_str_radix(part, 16).ok()).collect()
+    };
+    let identity = |(name, value): (&String, &Value)| match (&*name.to_lowercase(), value.as_str()?)
+    {
+        ("publickey", key) => Some(key.to_owned()),
+        ("vtepmac", mac) => Some(format!("{:?}", octets(mac))),
+        _ => None,
+    };
+    backend_data(lease).filter_map(Value::as_object).flatten().filter_map(identity).collect()
 }
 
 /// Parses the name of a lease, such as `10.42.7.0-24&fc00:42:0:7::-64`.
@@ -104,15 +93,12 @@ impl Rights<'_> {
         };
         is_pinned(&put.expect, old.as_ref())?;
         require(is_free, Denied::Role)?;
-        let lease: Lease = parsed(put)?;
+        let lease = new_lease(&put.value).ok_or(OTHER_FORMAT)?;
         require(
-            lease.machine.as_deref() == Some(self.id()),
+            lease.machine_id.as_deref() == Some(self.id()),
             Denied::Value("the lease names another machine"),
         )?;
-        require(
-            lease.ipv4.into_iter().chain(lease.ipv6).all(|address| self.has_address(address)),
-            OTHER_ADDRESS,
-        )?;
+        require(lease.addresses().all(|address| self.has_address(address)), OTHER_ADDRESS)?;
         if old.as_ref().is_some_and(|old| *old.value == put.value) {
             return Ok(());
         }
@@ -122,11 +108,11 @@ impl Rights<'_> {
 
     /// Returns `true` for a lease of this machine, and for a reservation of its address.
     fn has_lease(&self, lease: &Lease) -> bool {
-        match &lease.machine {
+        match &lease.machine_id {
             Some(id) if id == self.id() => true,
             // The machine before this one had its address. Only the connection proves that.
-            Some(_) => lease.ipv4.is_some() && lease.ipv4 == self.holder.from,
-            None => lease.ipv4.or(lease.ipv6).is_some_and(|address| self.has_address(address)),
+            Some(_) => lease.public_ip.is_some_and(|own| self.holder.from == Some(own.into())),
+            None => lease.addresses().next().is_some_and(|address| self.has_address(address)),
         }
     }
 
@@ -187,23 +173,21 @@ impl Rights<'_> {
     /// Compares a lease with all others. `wanted` has its subnets if it is new.
     fn check_others(&self, wanted: &[IpNet], lease: &Lease) -> Verdict {
         let folder = self.tree.get(&format!("{NETWORK}/subnets"), Depth::Children, self.now);
-        let (mut own, identities) = (0, lease.identities());
+        let (mut own, claimed) = (0, identities(lease));
         for node in folder.map_or_default(|found| found.node.nodes) {
             let taken = node.key.rsplit('/').next().and_then(subnets).unwrap_or_default();
             let overlaps =
                 |one: &IpNet| wanted.iter().any(|new| new.contains(one) || one.contains(new));
             require(!taken.iter().any(overlaps), Denied::Conflict)?;
-            let Some(other) =
-                node.value.and_then(|value| serde_json::from_str::<Lease>(&value).ok())
-            else {
+            let Some(other) = node.value.and_then(|value| Lease::parse(&value).ok()) else {
                 continue;
             };
             require(
                 self.has_lease(&other)
-                    || !other.identities().iter().any(|one| identities.contains(one)),
+                    || !identities(&other).iter().any(|one| claimed.contains(one)),
                 Denied::Value("the lease has the key or the hardware address of another machine"),
             )?;
-            own += usize::from(other.machine.as_deref() == Some(self.id()));
+            own += usize::from(other.machine_id.as_deref() == Some(self.id()));
         }
         require(
             wanted.is_empty() || own < LEASES_MAX,

@@ -339,6 +339,7 @@ fn worker_takes_only_a_free_subnet_of_the_network() {
     for (data, is_allowed) in [
         (json!({"PublicKey": "k"}), false),
         (json!({"vtepmac": "2:0A"}), false),
+        (json!(["k"]), false),
         (json!({"PublicKey": "K"}), true),
     ] {
         assert_eq!(

@@ -23,7 +23,7 @@ use rpc::wire::trust::{
 };
 use store::{Expect, Put};
 
-const OTHER_FORMAT: Denied = Denied::Value("the value has another format");
+pub(super) const OTHER_FORMAT: Denied = Denied::Value("the value has another format");
 const NOT_OWN: Denied = Denied::Value("the value names another machine");
 pub(super) const OTHER_ADDRESS: Denied = Denied::Value(
     "the address is neither the one that the machine connects from, nor one that it has joined with",
@@ -54,7 +54,7 @@ pub(super) fn parsed<T: DeserializeOwned>(put: &Put) -> Result<T, Denied> {
 }
 
 /// Parses an object that has just the fields that `T` itself writes. Another one may mean something to its readers.
-fn parsed_strictly<T: Serialize + DeserializeOwned>(text: &str) -> Option<T> {
+pub(super) fn parsed_strictly<T: Serialize + DeserializeOwned>(text: &str) -> Option<T> {
     let given: Map<String, Value> = serde_json::from_str(text).ok()?;
     let value: T = serde_json::from_str(text).ok()?;
     let Ok(Value::Object(own)) = serde_json::to_value(&value) else { return None };

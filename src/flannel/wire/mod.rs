@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   PREFIX/config                    ─▶ config ─▶ range: the subnets to choose from
-//!   PREFIX/subnets/10.42.7.0-24      ─▶ subnets (the key), lease (the value)
+//!   PREFIX/subnets/10.42.7.0-24      ─▶ subnets (the key), `Attributes` of `rpc` (the value)
 //!   /run/flannel/subnet.env          ◀─ subnet_env ─┬─▶ docker_opts: options of a Docker daemon
 //!                                                   └─▶ cni: configuration of container plugins
 //!   flanneld -listen, -remote        ─▶ remote
@@ -16,7 +16,6 @@ pub mod cni;
 pub mod config;
 pub mod docker_opts;
 mod fields;
-pub mod lease;
 pub mod range;
 #[cfg(test)]
 mod recordings;
@@ -27,7 +26,7 @@ pub mod subnets;
 
 pub use backend::Backend;
 pub use config::{ConfigError, NetworkConfig};
-pub use lease::{Attributes, Dialect};
 pub use range::SubnetRange;
+pub use rpc::wire::subnet_lease::{Attributes, Dialect};
 pub use subnet_env::SubnetEnv;
 pub use subnets::Subnets;

@@ -15,5 +15,6 @@ pub mod report;
 pub mod semaphore;
 pub mod services;
 pub mod settings;
+pub mod subnet_lease;
 pub mod trust;
 pub mod v3;

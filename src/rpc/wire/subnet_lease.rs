@@ -1,8 +1,8 @@
-//! Lease of a subnet: the JSON text at `PREFIX/subnets/SUBNET`.
+//! flannel's lease of a subnet: the JSON text at `PREFIX/subnets/SUBNET`.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 /// Details in which the flannel versions differ.
@@ -14,8 +14,8 @@ pub enum Dialect {
     V3,
 }
 
-/// Node that has a subnet. The store refuses a worker's lease with a field that `etcd::trust::subnets` does not know.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+/// Node that has a subnet. The store refuses a worker's lease with any other field.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Attributes {
     /// IPv4 address at which other nodes reach this one.
@@ -25,6 +25,7 @@ pub struct Attributes {
     #[serde(rename = "PublicIPv6")]
     pub public_ipv6: Option<Ipv6Addr>,
     /// Backend, or empty for `udp` and `alloc`.
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub backend_type: String,
     /// Data of the backend for IPv4, such as the hardware address of a VXLAN device.
     pub backend_data: Option<Value>,
@@ -39,7 +40,6 @@ pub struct Attributes {
 }
 
 impl Attributes {
-    /// Parses a lease.
     pub fn parse(text: &str) -> Result<Self, serde_json::Error> {
         serde_json::from_str(text)
     }
@@ -63,12 +63,14 @@ impl Attributes {
         format!("{{{}}}", fields.join(","))
     }
 
+    /// Returns the public addresses, that of IPv4 first.
+    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.public_ip.map(IpAddr::V4).into_iter().chain(self.public_ipv6.map(IpAddr::V6))
+    }
+
     /// Returns the public address of the same family as `like`.
     pub fn address_of_family(&self, like: IpAddr) -> Option<IpAddr> {
-        match like {
-            IpAddr::V4(_) => self.public_ip.map(IpAddr::V4),
-            IpAddr::V6(_) => self.public_ipv6.map(IpAddr::V6),
-        }
+        self.addresses().find(|own| own.is_ipv4() == like.is_ipv4())
     }
 }
 
