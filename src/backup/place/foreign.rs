@@ -6,7 +6,7 @@ use crate::error::{Result, refused};
 use crate::manifest::Manifest;
 use crate::place::keys::{self, Key};
 use crate::place::shelf::Shelf;
-use crate::place::{IN_BUCKET, POINTS, STACKS, repository};
+use crate::place::{POINTS, STACKS, repository};
 use fleet_api::wire::backups::{Point, Source};
 
 /// Manifests that are read at once.
@@ -23,18 +23,10 @@ pub(crate) struct Listed {
 
 /// Lists the oldest cluster first. Fails if the source opens no cluster with backups.
 pub(crate) async fn list(source: &Source, stack: Option<&str>) -> Result<Vec<Listed>> {
-    let top = Shelf::below(source.location()?, "");
-    let mut clusters = top.directories(IN_BUCKET).await?;
-    clusters.sort_by_key(|name| name.rsplit('-').next()?.parse::<u64>().ok());
-
-    let mut shelves = Vec::new();
-    for cluster in clusters {
-        let shelf = Shelf::below(source.location()?, &format!("{IN_BUCKET}/{cluster}/"));
-        shelves.push((cluster, shelf));
-    }
+    let mut shelves = Shelf::of_clusters(source).await?;
     // The address may be that of one cluster's directory.
     let last_step = source.address.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
-    shelves.push((last_step.to_owned(), top));
+    shelves.push((last_step.to_owned(), Shelf::below(source.location()?, "")));
 
     let (mut all, mut is_any_open) = (Vec::new(), false);
     for (cluster, shelf) in shelves {

@@ -11,13 +11,11 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{BackupError, Result, refused};
-use crate::place::IN_BUCKET;
 use crate::place::shelf::{Shelf, absent};
 use crate::store::{Store, tls_file};
 use base::durable_file::{self, Attributes};
 use base::file_error::failed;
 use base::net::tls::Secret;
-use base::s3::Depth;
 use base::seal;
 use fleet_api::wire::backups::Source;
 use rpc::document;
@@ -296,17 +294,12 @@ pub(super) async fn opened_by(source: &Source, shelf: &Shelf) -> Result<Option<K
 
 /// Finds the youngest cluster in a bucket that has backups of a stack, and that the source opens. It only reads.
 pub(crate) async fn find(source: &Source, stack: &str, own: Option<&str>) -> Result<(Shelf, Key)> {
-    let location = source.location()?;
-    let listed = format!("{}{IN_BUCKET}/", location.prefix);
-    let mut clusters = location.bucket.listing(&listed, Depth::Children).await?.directories;
-    clusters.retain(|name| name.strip_suffix('/') != own);
-    clusters.sort_by_key(|name| name.trim_end_matches('/').rsplit('-').next()?.parse::<u64>().ok());
+    let clusters = Shelf::of_clusters(source).await?.into_iter().rev();
+    let others = clusters.filter(|(cluster, _)| Some(&**cluster) != own).map(|(_, shelf)| shelf);
 
-    // The address may be that of one cluster's directory.
-    let directories = clusters.iter().rev().map(|name| format!("{IN_BUCKET}/{name}"));
     let mut is_locked = false;
-    for directory in directories.chain([String::new()]) {
-        let shelf = Shelf::below(source.location()?, &directory);
+    // The address may be that of one cluster's directory.
+    for shelf in others.chain([Shelf::below(source.location()?, "")]) {
         if shelf.points(stack).await?.is_empty() {
             continue;
         }

@@ -13,13 +13,14 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 
 use crate::error::{BackupError, Result, refused};
-use crate::place::{Kind, POINTS, repository};
+use crate::place::{IN_BUCKET, Kind, POINTS, repository};
 use base::durable_file::PendingFile;
 use base::file_error::failed;
 use base::host::conditions::DiskUse;
 use base::http::web::redacted;
 use base::s3::{Depth, Location, S3Error, SCHEME};
 use base::tasks::blocking;
+use fleet_api::wire::backups::Source;
 
 /// Directory of a member's own place. It may be a mount point.
 const DISK: &str = "/var/lib/corebox/backups";
@@ -90,7 +91,19 @@ impl Shelf {
             return refused("there is no bucket");
         };
         let location = Location::parse(address, |name| variables.get(name).cloned())?;
-        Ok(Self::below(location, &format!("{}/{cluster}/", super::IN_BUCKET)))
+        Ok(Self::below(location, &format!("{IN_BUCKET}/{cluster}/")))
+    }
+
+    /// Lists the clusters in another bucket by their directories, the oldest first.
+    pub(super) async fn of_clusters(source: &Source) -> Result<Vec<(String, Self)>> {
+        let mut clusters = Self::below(source.location()?, "").directories(IN_BUCKET).await?;
+        clusters.sort_by_key(|name| name.rsplit('-').next()?.parse::<u64>().ok());
+
+        let with_shelf = |cluster: String| {
+            let shelf = Self::below(source.location()?, &format!("{IN_BUCKET}/{cluster}/"));
+            Ok((cluster, shelf))
+        };
+        clusters.into_iter().map(with_shelf).collect()
     }
 
     /// `directory` is empty, or ends with a slash.
