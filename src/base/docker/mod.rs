@@ -17,6 +17,8 @@ use crate::url::Origin;
 
 /// Socket of Docker's daemon.
 pub const SOCKET: &str = "/run/docker.sock";
+/// Address at which containers reach the machine's resolver, which knows the names of services.
+pub const RESOLVER: &str = "169.254.53.53";
 const PID_FILE: &str = "/run/docker.pid";
 
 /// A request has failed.

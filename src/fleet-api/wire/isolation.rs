@@ -25,8 +25,6 @@ pub const CONTAINERS_MAX: usize = 128;
 pub const NETWORKS_MAX: usize = 32;
 /// Most ports in `MachinePorts=`, and most published ports that a machine announces.
 pub const PORTS_MAX: usize = 512;
-/// Address of the machine's resolver, which knows the names of services.
-pub const RESOLVER: &str = "169.254.53.53";
 /// Ports of vulcand that are open to everybody.
 pub const WEB_PORTS: [u16; 3] = [80, 443, 8181];
 

@@ -4,9 +4,7 @@ use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr};
 
 use super::{Dns, Network, Pod};
-
-/// Address at which containers reach the resolver of the machine, which knows the names of services.
-const RESOLVER: &str = "169.254.53.53";
+use base::docker::RESOLVER;
 
 /// Files and settings of the machine.
 #[derive(Debug, Default)]

@@ -9,7 +9,7 @@ use crate::compose::{
     Known, MASK, Note, Notes, Request, advice, build, checks, flags, networks, peers, placement,
     ports, traefik, unused,
 };
-use fleet_api::wire::isolation::RESOLVER;
+use base::docker::RESOLVER;
 use fleet_api::wire::service::is_dns_name;
 use fleet_api::wire::words::word;
 

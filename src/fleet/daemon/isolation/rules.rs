@@ -11,7 +11,8 @@ use ipnet::{IpNet, Ipv4Net};
 
 use crate::daemon::isolation::policy::{Policy, Ranges};
 use crate::daemon::services::{forwarding, losses};
-use fleet_api::wire::isolation::{BRIDGE, RESOLVER, WEB_PORTS};
+use base::docker::RESOLVER;
+use fleet_api::wire::isolation::{BRIDGE, WEB_PORTS};
 use fleet_api::wire::service::MachinePort;
 use rpc::wire::firewall::{self, Opening};
 
