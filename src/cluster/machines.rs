@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use crate::error::{CommandError, Result, invalid};
 use crate::store::Store;
+use fleet_api::wire::data::{Home, name_of};
 use rpc::document;
 use rpc::keys::{Keys as _, Write, leaves};
 use rpc::wire::keys_v2::Code;
@@ -195,9 +196,9 @@ pub(crate) async fn grant(store: &Store, id: &str) -> Result<Grant> {
 
 /// Returns the names of the data that fleet keeps on a machine.
 pub(crate) async fn data(store: &Store, id: &str) -> Result<Vec<String>> {
-    let homes = store.list::<Value>(&format!("{FLEET}/data")).await?.into_iter();
-    let own = homes.filter(|(_, home)| home["machineID"] == id);
-    Ok(own.map(|(key, _)| key.replace(':', "/")).collect())
+    let homes = store.list::<Home>(&format!("{FLEET}/data")).await?.into_iter();
+    let own = homes.filter(|(_, home)| home.machine == id);
+    Ok(own.map(|(key, _)| name_of(&key)).collect())
 }
 
 /// Removes all that a machine has left, so that its units move and no packet or request goes to it.
