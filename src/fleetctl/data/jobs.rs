@@ -33,6 +33,8 @@ pub(crate) enum JobError {
     Unreadable { stack: String, source: serde_json::Error },
     #[error("no member has taken it; `systemctl status corebox-backup` on a member tells why")]
     NotTaken,
+    #[error("the member that leads the backups runs 0.3.0; update the members first")]
+    OldLeader,
     #[error("it was cancelled")]
     Cancelled,
     #[error("no member leads the backups; see `corebox status` before you try again")]
@@ -60,8 +62,25 @@ impl Session {
         action: Action,
     ) -> CommandResult<JobResult> {
         let failed = format!("Error in the {} of {stack}", action.noun());
+        if action.is_new() && self.has_old_leader().await? {
+            return Err(self.failed(&failed, &JobError::OldLeader));
+        }
+
         let result = self.run_job(stack, action).await;
         result.map_err(|error| self.failed(&failed, &error))
+    }
+
+    /// Returns `true` if a member of 0.3.0 leads the backups.
+    pub(crate) async fn has_old_leader(&mut self) -> CommandResult<bool> {
+        let Some(keys) = self.vault.as_ref().map(|vault| vault.keys.clone()) else {
+            return Ok(false);
+        };
+        let leader = document::read(&*keys, LEADER).await;
+        let leader = leader.map_err(|failure| self.failed("Error", &JobError::Store(failure)))?;
+        let Some((id, _)) = leader else { return Ok(false) };
+
+        // `HTTPS=` is the one mark that all later machines have.
+        Ok(self.machines().await?.iter().any(|machine| machine.id == id && !machine.knows_https))
     }
 
     pub(crate) fn conclude_job(

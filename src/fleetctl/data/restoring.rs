@@ -82,7 +82,17 @@ impl Session {
         let (machine, is_foreign) =
             (self.machine_if_given(request.machine.clone()).await?, request.from.is_some());
         let find = Action::Find { until: request.until, is_foreign, only: request.only.clone() };
-        let JobResult { point, losses, .. } = self.job(stack, find).await?;
+        let JobResult { point, mut losses, .. } = self.job(stack, find).await?;
+        if self.has_old_leader().await? {
+            if !request.only.is_empty() {
+                return Err(self.failed("Error", &JobError::OldLeader));
+            }
+            losses.push(
+                "a member of 0.3.0 leads the backups, and does not back up the present data first"
+                    .to_owned(),
+            );
+        }
+
         let point = point.unwrap_or_default();
 
         // The members know the whole names.

@@ -65,6 +65,12 @@ fn soak_backups_on_the_disk_of_00fe681e_work_through_the_update() {
         });
     let first = run("date -u +%FT%TZ");
 
+    steps.step("today's client says what these members cannot do", || {
+        for words in ["restore notes --only notes_data", "drop notes"] {
+            run(&format!("{{ corebox data {words} --yes 2>&1 || true; }} | grep 'update the members first'"));
+        }
+        run("{ corebox data restore notes 2>&1 || true; } | grep 'does not back up the present data'");
+    });
     for (node, number) in nodes.iter_mut().zip(MEMBERS) {
         steps.step(&format!("both clients work after the update of member {number}"), || {
             switch(node, &new);

@@ -104,6 +104,14 @@ impl Action {
         }
     }
 
+    /// Returns `true` if a leader of 0.3.0 does not take it.
+    pub const fn is_new(&self) -> bool {
+        matches!(
+            self,
+            Self::RestoreData(_) | Self::Vacate { .. } | Self::Drop { .. } | Self::Exported(_)
+        )
+    }
+
     /// Returns its request if it is a restore.
     pub const fn restore(&self) -> Option<&Restore> {
         if let Self::Restore(request) | Self::RestoreData(request) = self {

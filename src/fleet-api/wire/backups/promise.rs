@@ -264,7 +264,9 @@ impl<'a> Judge<'a> {
             return;
         }
         let Some(roll_call) = facts.roll_call else {
-            let text = format!("no member has asked lately where the backups of {stack} are");
+            let text = format!(
+                "no member has asked lately where the backups of {stack} are; one of 0.3.0 never does"
+            );
             let command = "systemctl status corebox-backup".to_owned();
             return self.found.push(Finding::unknown(text, command));
         };
