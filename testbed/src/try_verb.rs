@@ -6,6 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use rustix::fs::Mode;
 use testbed::error::LabError;
 use testbed::lab::{self, LabFolders};
@@ -44,13 +45,18 @@ pub(crate) fn run(options: &TryOptions) -> Result<(), LabError> {
     up::refuse_second_lab()?;
 
     testbed::etcd_v3::run(async {
-        let unpacked = match &options.release {
-            Some(from) => Some(release::unpack(from, options.key.as_deref()).await?),
-            None => None,
-        };
-
         let interrupted = interruption()
             .map_err(|error| LabError::Missing(format!("cannot handle Ctrl-C: {error}")))?;
+        let mut interrupted = std::pin::pin!(interrupted);
+        let unpacking =
+            options.release.as_ref().map(|from| release::unpack(from, options.key.as_deref()));
+        // A download that is dropped removes its files.
+        let unpacked = tokio::select! {
+            biased;
+            () = &mut interrupted => return Err(LabError::Missing("interrupted".to_owned())),
+            unpacked = OptionFuture::from(unpacking) => unpacked.transpose()?,
+        };
+
         let folders = LabFolders::create()?;
         let files = PlaygroundFiles::of(&folders.id);
         // Opened first, since a server that fails removes its files.

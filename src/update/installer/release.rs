@@ -95,17 +95,25 @@ impl Release {
         let is_url = release.contains("://");
         let folder = if is_url { downloads.path() } else { Path::new(release) };
 
-        let sums = match key {
+        let keys = key.map(|path| Ok::<_, ReleaseError>((path, read_keys(path)?))).transpose()?;
+
+        let sums = match &keys {
             None if is_url => return Err(ReleaseError::NoKey),
-            Some(key) if is_url && feed::is_feed(release) => {
-                fetch_from_feed(release, &read_keys(key)?, &all, folder, output).await?
+            Some((_, keys)) if is_url && feed::is_feed(release) => {
+                fetch_from_feed(release, keys, &all, folder, output).await?
             }
-            key => {
+            keys => {
                 let base = release.trim_end_matches('/');
-                for name in [SUMS, "SHA256SUMS.sig"].iter().chain(&all).filter(|_| is_url) {
-                    download(&format!("{base}/{name}"), &folder.join(name), output).await?;
+                let url = |name| format!("{base}/{name}");
+                for name in [SUMS, "SHA256SUMS.sig"].into_iter().filter(|_| is_url) {
+                    download(&url(name), &folder.join(name), output).await?;
                 }
-                read_sums(folder, key, output)?
+                // A wrong key shows before the large files are fetched.
+                let sums = read_sums(folder, keys.as_ref(), output)?;
+                for name in all.iter().filter(|_| is_url) {
+                    download(&url(name), &folder.join(name), output).await?;
+                }
+                sums
             }
         };
 
@@ -157,11 +165,15 @@ async fn download(url: &str, path: &Path, output: &mut Output) -> Result<()> {
 }
 
 /// Returns the list of a directory's sums. With a key, it must be signed.
-fn read_sums(folder: &Path, key: Option<&Path>, output: &mut Output) -> Result<String> {
+fn read_sums(
+    folder: &Path,
+    keys: Option<&(&Path, TrustedKeys)>,
+    output: &mut Output,
+) -> Result<String> {
     let sums = std::fs::read_to_string(folder.join(SUMS))
         .map_err(|why| ReleaseError::NoRelease(folder.to_owned(), why))?;
-    match key {
-        Some(key) => verify(&sums, &folder.join(SUMS), key)?,
+    match keys {
+        Some(keys) => verify(&sums, &folder.join(SUMS), keys)?,
         None => output.complain(
             "The release is checked by its sums alone; `--key` checks its signature too.",
         ),
@@ -175,14 +187,13 @@ fn read_keys(path: &Path) -> Result<TrustedKeys> {
 }
 
 /// Checks the signature beside the list at `path`, whose text is `sums`.
-fn verify(sums: &str, path: &Path, key: &Path) -> Result<()> {
-    let keys = read_keys(key)?;
+fn verify(sums: &str, path: &Path, (key, keys): &(&Path, TrustedKeys)) -> Result<()> {
     let signature = Image::in_file(&Files, path)?.signature;
 
     if signature.is_some_and(|signature| keys.verify(&Sha256::digest(sums), &signature)) {
         return Ok(());
     }
-    Err(ReleaseError::NotSigned(key.to_owned()))
+    Err(ReleaseError::NotSigned(key.into()))
 }
 
 fn checked(folder: &Path, name: &'static str, sums: &str) -> Result<Part> {
