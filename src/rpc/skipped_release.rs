@@ -86,8 +86,12 @@ mod tests {
     const STOCK: &str =
         "# TYPE etcd_server_version gauge\netcd_server_version 1\ngo_goroutines 9\n";
 
-    /// Asks a new member, which also has a dead URL, and one that gives these answers after some seconds.
-    async fn verdict(call: StatusCode, metrics: &'static str) -> Result<(), SkippedRelease> {
+    /// Asks a member that gives these answers after some seconds, and another one with these ports. Port 1 has a new
+    /// member, and port 3 is dead. Also returns `true` if it has waited to the end.
+    async fn verdict(
+        (call, metrics): (StatusCode, &'static str),
+        other: &[u16],
+    ) -> (Result<(), SkippedRelease>, bool) {
         let (net, tasks) = (MemoryNet::default(), Tasks::default());
         let serve = async |port: u16, call: StatusCode| {
             let router = Router::new()
@@ -102,20 +106,26 @@ mod tests {
             serve(2, call).await;
         };
 
-        let (http, started) = (HttpClient::new(Arc::new(net.clone())), Instant::now());
-        let url = |port: u16| format!("http://127.0.0.1:{port}").parse().unwrap();
-        let members = || async { vec![vec![url(3), url(1)], vec![url(2)]] };
-        let verdict = tokio::join!(slow, refuse(&http, members)).1;
-        assert!(started.elapsed() < ANSWER_TIMEOUT, "it waits although all have answered");
-        verdict
+        let http = HttpClient::new(Arc::new(net.clone()));
+        let url = |port: &u16| format!("http://127.0.0.1:{port}").parse().unwrap();
+        let members = || async { vec![other.iter().map(url).collect(), vec![url(&2)]] };
+        let started = Instant::now();
+        (tokio::join!(slow, refuse(&http, members)).1, started.elapsed() >= ANSWER_TIMEOUT)
     }
 
     #[tokio::test(start_paused = true)]
     async fn only_a_member_of_ours_without_calls_is_too_old() {
-        let old = verdict(StatusCode::NOT_FOUND, OURS).await.unwrap_err();
-        assert_eq!(old.member.to_string(), "http://127.0.0.1:2");
-        assert_eq!(verdict(StatusCode::FORBIDDEN, OURS).await, Ok(()));
-        assert_eq!(verdict(StatusCode::NOT_FOUND, STOCK).await, Ok(()));
-        assert_eq!(verdict(StatusCode::NOT_FOUND, "404 page not found").await, Ok(()));
+        let old =
+            || Err(SkippedRelease { member: "http://127.0.0.1:2".parse::<Url>().unwrap().origin });
+        for (other, is_silent) in [(&[3, 1][..], false), (&[3], true)] {
+            assert_eq!(verdict((StatusCode::NOT_FOUND, OURS), other).await, (old(), false));
+            for new in [
+                (StatusCode::FORBIDDEN, OURS),
+                (StatusCode::NOT_FOUND, STOCK),
+                (StatusCode::NOT_FOUND, "404 page not found"),
+            ] {
+                assert_eq!(verdict(new, other).await, (Ok(()), is_silent));
+            }
+        }
     }
 }
