@@ -82,8 +82,7 @@ fn fits(subnet: IpNet, config: &Map<String, Value>) -> bool {
 impl Rights<'_> {
     pub(super) fn write_subnet(&self, path: &str, name: &str, write: KeyWrite<'_>) -> Verdict {
         let old = self.stored(path);
-        let is_free =
-            old.as_ref().is_none_or(|old| old.parsed().is_some_and(|lease| self.has_lease(&lease)));
+        let is_free = old.as_ref().is_none_or(|old| self.owns(&old.value));
         let put = match write {
             KeyWrite::Put(put) => put,
             KeyWrite::Delete(delete) => {
@@ -104,6 +103,11 @@ impl Rights<'_> {
         }
         let wanted = if old.is_some() { Vec::new() } else { self.new_subnets(name)? };
         self.check_others(&wanted, &lease)
+    }
+
+    /// Returns `true` if this machine has a stored lease. One that it could not have written is another's.
+    fn owns(&self, stored: &str) -> bool {
+        new_lease(stored).is_some_and(|lease| self.has_lease(&lease))
     }
 
     /// Returns `true` for a lease of this machine, and for a reservation of its address.
@@ -131,10 +135,8 @@ impl Rights<'_> {
 
     fn own_subnets(&self) -> Vec<IpNet> {
         let folder = self.tree.get(&format!("{NETWORK}/subnets"), Depth::Children, self.now);
-        let own = folder.map_or_default(|found| found.node.nodes).into_iter().filter(|node| {
-            let lease = node.value.as_deref().and_then(|text| serde_json::from_str(text).ok());
-            lease.is_some_and(|lease| self.has_lease(&lease))
-        });
+        let all = folder.map_or_default(|found| found.node.nodes).into_iter();
+        let own = all.filter(|node| node.value.as_deref().is_some_and(|text| self.owns(text)));
         own.filter_map(|node| subnets(node.key.rsplit('/').next()?)).flatten().collect()
     }
 
@@ -173,7 +175,8 @@ impl Rights<'_> {
     /// Compares a lease with all others. `wanted` has its subnets if it is new.
     fn check_others(&self, wanted: &[IpNet], lease: &Lease) -> Verdict {
         let folder = self.tree.get(&format!("{NETWORK}/subnets"), Depth::Children, self.now);
-        let (mut own, claimed) = (0, identities(lease));
+        let claimed = identities(lease);
+        let mut own = 0;
         for node in folder.map_or_default(|found| found.node.nodes) {
             let taken = node.key.rsplit('/').next().and_then(subnets).unwrap_or_default();
             let overlaps =

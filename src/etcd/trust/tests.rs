@@ -313,6 +313,8 @@ fn worker_takes_only_a_free_subnet_of_the_network() {
     let taken = site.set(&path("10.42.2.0-23"), &lease("other", "10.0.0.6"));
     assert_eq!(site.swap(&path("10.42.1.0-24"), &own, &Expect::Absent), Ok(()));
     assert!(site.swap(&path("10.42.2.0-23"), &own, &taken).is_err());
+    let odd = site.set(&path("10.42.4.0-24"), &json!({"PublicIP": "10.0.0.5", "machineid": "b"}));
+    assert_eq!(site.swap(&path("10.42.4.0-24"), &own, &odd), Err(Denied::Role));
     for name in [
         "10.42.3.0-24",
         "10.42.0.0-16",
