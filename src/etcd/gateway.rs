@@ -9,7 +9,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::daemon::run::{Context, Notification, RunError, bind};
+use crate::daemon::run::{Context, Notification, bind};
+use crate::daemon::run_error::RunError;
 use crate::proxy::endpoints::Endpoints;
 use crate::proxy::tunnel;
 use base::http::listen::{self, ConnectionLimit};

@@ -43,7 +43,7 @@ const ELECTION_MS: &str = "500";
 #[derive(Debug, thiserror::Error)]
 enum NodeError {
     #[error(transparent)]
-    Store(#[from] etcd::daemon::run::RunError),
+    Store(#[from] etcd::daemon::run_error::RunError),
     #[error("cannot listen at {}", path.display())]
     Listen { path: PathBuf, source: io::Error },
     #[error("cannot clear {}", path.display())]

@@ -11,7 +11,8 @@ use std::time::Duration;
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 
-use crate::daemon::run::{Notification, Notifier, RunError};
+use crate::daemon::run::{Notification, Notifier};
+use crate::daemon::run_error::RunError;
 use crate::daemon::spare_inodes::unnamed_file;
 use base::exit::chain;
 use base::tasks::blocking;

@@ -24,6 +24,7 @@ pub mod old_addresses;
 mod own_entry;
 pub mod restore;
 pub mod run;
+pub mod run_error;
 pub mod security;
 pub mod spare_inodes;
 pub mod srv_members;

@@ -9,20 +9,19 @@ use futures_util::future::OptionFuture;
 use tokio_util::sync::CancellationToken;
 
 use crate::consensus::log_writer::WriterKind;
-use crate::consensus::member::StartError;
 use crate::consensus::{Member, Options, Rejection, Seams, Status, force_new};
 use crate::daemon::bootstrap::{self, BootstrapError};
 use crate::daemon::config::{Checks, Config, DiscoveryFallback, OtherMembers};
-use crate::daemon::corruption::{self, CorruptError, Due};
-use crate::daemon::data_dir::{DataDir, DataDirError, Identity, Role};
+use crate::daemon::corruption::{self, Due};
+use crate::daemon::data_dir::{DataDir, Identity, Role};
 use crate::daemon::discovery::DiscoveryError;
 use crate::daemon::healing::{self, Healer, Next, Tenure};
-use crate::daemon::log_folder::{self, LogFolderError};
+use crate::daemon::log_folder;
 use crate::daemon::own_entry;
+use crate::daemon::run_error::RunError;
 use crate::daemon::security::{SecurityError, SelfSigned};
-use crate::daemon::stock_data::{self, StockDataError};
+use crate::daemon::stock_data;
 use crate::daemon::trial;
-use crate::daemon::users::TokenError;
 use crate::limits::QUOTA_BYTES_SUGGESTED_MAX;
 use crate::proxy;
 use crate::server::client_port::{ClientPort, Protocols, metrics_router};
@@ -31,7 +30,6 @@ use crate::server::version::CLUSTER_VERSION;
 use crate::server::{peer, v2, v3};
 use crate::trust::securing::Securing;
 use crate::trust::{Provenance, Trust, Unknown};
-use base::exit::Hint;
 use base::http::client::HttpClient;
 use base::http::listen::{self, ConnectionLimit};
 use base::image::TRIAL_MARK;
@@ -40,7 +38,6 @@ use base::net::tls::{SecureNet, ServerTls};
 use base::net::{Address, Incoming, Net, first_address};
 use base::tasks::Tasks;
 use base::url::{Origin, Url};
-use rpc::skipped_release::SkippedRelease;
 use store::machine::MemberAttributes;
 
 /// Time after which the service reports that it is ready, even if it still waits for other members.
@@ -48,86 +45,6 @@ use store::machine::MemberAttributes;
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval of status checks while a member ends.
 const STATUS_INTERVAL: Duration = Duration::from_millis(50);
-
-/// Failure that ended a member or a proxy.
-#[derive(Debug, thiserror::Error)]
-pub enum RunError {
-    #[error(transparent)]
-    DataDir(#[from] DataDirError),
-    /// The data directory is an etcd data directory.
-    #[error(transparent)]
-    StockData(#[from] StockDataError),
-    #[error(transparent)]
-    SkippedRelease(#[from] SkippedRelease),
-    #[error(transparent)]
-    LogFolder(#[from] LogFolderError),
-    /// The member has no cluster.
-    #[error(transparent)]
-    Bootstrap(#[from] BootstrapError),
-    #[error("cannot listen on {url}")]
-    Listen { url: Url, source: io::Error },
-    #[error(transparent)]
-    Security(#[from] SecurityError),
-    #[error(transparent)]
-    Tokens(#[from] TokenError),
-    /// The log or the checkpoint cannot be used.
-    #[error(transparent)]
-    Start(#[from] StartError),
-    /// The other members belong to another cluster.
-    #[error("{rejection}, and this one to {cluster:x}")]
-    OtherCluster {
-        /// Refusal by the other members.
-        rejection: Rejection,
-        /// Cluster ID of this member.
-        cluster: u64,
-    },
-    /// The member was removed, or has an incompatible version.
-    #[error(transparent)]
-    Rejected(Rejection),
-    /// The data of this member differ from those of the others.
-    #[error(transparent)]
-    Corrupt(#[from] CorruptError),
-    #[error("this member cannot continue: {why}")]
-    Failed { why: String },
-}
-
-impl Hint for RunError {
-    fn hint(&self) -> Option<String> {
-        let hint = match self {
-            Self::DataDir(error) => return error.hint(),
-            Self::StockData(error) => return error.hint(),
-            Self::LogFolder(error) => return error.hint(),
-            Self::Bootstrap(error) => return error.hint(),
-            Self::Start(error) => return error.hint(),
-            Self::Security(error) => return error.hint(),
-            Self::Tokens(error) => return error.hint(),
-            Self::Listen { source, .. } if source.kind() == io::ErrorKind::AddrInUse => {
-                "stop the other program, or choose another port with `etcd --listen-client-urls` \
-                 and `etcd --listen-peer-urls`"
-            }
-            Self::Listen { source, .. } if source.kind() == io::ErrorKind::AddrNotAvailable => {
-                "choose an address of this machine"
-            }
-            Self::Failed { .. } => {
-                "no acknowledged write is lost: remove the cause and start the member again"
-            }
-            Self::OtherCluster { .. } => {
-                "the members have another `etcd --initial-cluster` or `etcd \
-                 --initial-cluster-token`, or were restored from another snapshot; correct that, \
-                 remove the data of this member and start it again"
-            }
-            Self::Rejected(Rejection::Removed) => {
-                "to add it again, remove its data directory, run `etcdctl member add` on another \
-                 member, and start it with the settings that this prints"
-            }
-            Self::Listen { .. }
-            | Self::Rejected(_)
-            | Self::Corrupt(_)
-            | Self::SkippedRelease(_) => return None,
-        };
-        Some(hint.to_owned())
-    }
-}
 
 /// Callback that sends notifications to the service manager, as `sd_notify(3)` does.
 pub type Notifier = Arc<dyn Fn(Notification<'_>) + Send + Sync>;

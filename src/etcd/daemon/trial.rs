@@ -1,6 +1,6 @@
 //! Finds the members that a system on trial [looks at](rpc::skipped_release), before it opens its data.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::daemon::config::Config;
@@ -39,8 +39,9 @@ pub(super) async fn check_members(
             let is_own = member.peer_urls.iter().any(|url| config.advertise_peer.contains(url));
             !is_own && !member.client_urls.is_empty()
         };
-        let urls: BTreeSet<_> = members.filter(serves).map(|member| member.client_urls).collect();
-        urls.iter().map(|urls| urls.iter().filter_map(|url| url.parse().ok()).collect()).collect()
+        let by_id: BTreeMap<_, _> =
+            members.filter(serves).map(|member| (member.id.clone(), member.urls())).collect();
+        by_id.into_values().collect()
     };
     skipped_release::refuse(&http, others).await
 }

@@ -6,7 +6,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use crate::daemon::run::{Context, Notification, RunError, bind};
+use crate::daemon::run::{Context, Notification, bind};
+use crate::daemon::run_error::RunError;
 use crate::daemon::security::SecurityError;
 use crate::grpc_proxy::cache::Cache;
 use crate::grpc_proxy::config::GrpcProxyConfig;

@@ -36,7 +36,8 @@ use crate::daemon::healing::standing::{
     Belonging, Standing, founded_again, newest, reason_to_leave,
 };
 use crate::daemon::own_entry;
-use crate::daemon::run::{Context, Notification, RunError, run_member, to_members};
+use crate::daemon::run::{Context, Notification, run_member, to_members};
+use crate::daemon::run_error::RunError;
 use crate::proxy::peer_urls_file::PeerUrlsFile;
 use crate::trust::securing::encrypted;
 use base::disk;

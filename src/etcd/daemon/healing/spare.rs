@@ -10,7 +10,8 @@ use tokio::time::Instant;
 
 use crate::daemon::config::Config;
 use crate::daemon::healing::standing::Standing;
-use crate::daemon::run::{Context, RunError, bind};
+use crate::daemon::run::{Context, bind};
+use crate::daemon::run_error::RunError;
 use crate::proxy::endpoints::Endpoints;
 use crate::proxy::tunnel;
 use base::http::listen::{self, ConnectionLimit};
