@@ -52,6 +52,7 @@ use update::cli::locksmith::ClusterAccess;
 use update::engine::client::{UpdateClient, UpdateClientError};
 use update::engine::config::Config;
 use update::engine::state;
+use update::locksmith::members::UnknownMembers;
 use update::wire::locksmith::Holder;
 use update::wire::update_bus::{IDLE, SlotState};
 
@@ -96,7 +97,7 @@ pub(crate) async fn all(access: &Result<Arc<ClusterAccess>, String>) -> Table {
             || access.as_ref().is_ok_and(|access| access.is_remote);
 
     let (stored, fleet, network, [system, mut updates], this, kubernetes, balancer) = tokio::join!(
-        ask_if(has_store, ask_store(access)),
+        ask_if(has_store, async { Ok(ask_store(access.as_ref()?).await) }),
         ask_if(is_on("fleet.service"), ask_fleet()),
         ask_if(is_on("flanneld.service"), flannel_status()),
         system(has_engine),
@@ -104,7 +105,7 @@ pub(crate) async fn all(access: &Result<Arc<ClusterAccess>, String>) -> Table {
         kubernetes(),
         watcher::balancer(is_on("vulcand.service")),
     );
-    let keys = stored.as_ref().and_then(|stored| stored.as_ref().ok());
+    let keys = stored.as_ref().and_then(|stored| stored.as_ref().ok()?.as_ref().ok());
     let inventory = fleet.as_ref().and_then(|fleet| fleet.as_ref().ok());
     let facts = keys.map_or_default(|keys| attendance::facts(&keys.facts).0);
     let names = Names::new(inventory.map_or(&[], |all| &all.machines), facts);
@@ -127,10 +128,11 @@ pub(crate) async fn all(access: &Result<Arc<ClusterAccess>, String>) -> Table {
         None => {}
     }
     match &stored {
-        Some(Ok(stored)) => {
+        Some(Ok(Ok(stored))) => {
             add_reboots(&mut updates, stored.reboots.as_ref(), now);
             rows.extend(stored.rows(inventory, &names, is_secured, now));
         }
+        Some(Ok(Err(why))) => rows.push(standing::out_of_reach(why)),
         Some(Err(why)) => rows.push(Row::silent(Promise::Store, why, STORE_COMMAND)),
         None if fleet.is_none() && network.is_none() && !Path::new(OWN_SYSTEM).exists() => {
             let why = "no context is in use, and this is no machine of a cluster";
@@ -304,8 +306,7 @@ pub(crate) async fn system(has_engine: bool) -> [Row; 2] {
     [system, updates]
 }
 
-async fn ask_store(access: &Result<Arc<ClusterAccess>, String>) -> Result<Stored, String> {
-    let access = access.as_ref()?;
+async fn ask_store(access: &ClusterAccess) -> Result<Stored, UnknownMembers> {
     let keys = &*access.keys;
     let facts = RegistryPaths::default().facts();
     let report = format!("{REPORTS}/{}", Linux::default().machine_id().unwrap_or_default());
@@ -333,10 +334,9 @@ async fn ask_store(access: &Result<Arc<ClusterAccess>, String>) -> Result<Stored
         read(keys, settings::SETTINGS),
         read(keys, &report),
     );
-    let members = members.map_err(|why| why.to_string())?;
     let reboots = reboots.ok().and_then(Result::ok);
     Ok(Stored {
-        members,
+        members: members?,
         standing,
         snapshot,
         reboots,
