@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use crate::data::backups::now;
-use crate::data::jobs::JobError;
 use crate::session::{CommandResult, Session};
 use base::cli::consent::Consent;
 use fleet_api::wire::api::Machine;
@@ -90,9 +89,7 @@ impl Session {
         typed: Option<String>,
         consent: Consent,
     ) -> CommandResult {
-        if self.has_old_leader().await? {
-            return Err(self.failed("Error", &JobError::OldLeader));
-        }
+        self.refuse_old_leader().await?;
         let (machine, machines) =
             (self.machine_if_given(typed).await?, by_id(self.machines().await?));
 

@@ -62,12 +62,17 @@ impl Session {
         action: Action,
     ) -> CommandResult<JobResult> {
         let failed = format!("Error in the {} of {stack}", action.noun());
-        if action.is_new() && self.has_old_leader().await? {
-            return Err(self.failed(&failed, &JobError::OldLeader));
+        if action.is_new() {
+            self.refuse_old_leader().await?;
         }
 
         let result = self.run_job(stack, action).await;
         result.map_err(|error| self.failed(&failed, &error))
+    }
+
+    pub(crate) async fn refuse_old_leader(&mut self) -> CommandResult {
+        let is_old = self.has_old_leader().await?;
+        if is_old { Err(self.failed("Error", &JobError::OldLeader)) } else { Ok(()) }
     }
 
     /// Returns `true` if a member of 0.3.0 leads the backups.

@@ -83,10 +83,9 @@ impl Session {
             (self.machine_if_given(request.machine.clone()).await?, request.from.is_some());
         let find = Action::Find { until: request.until, is_foreign, only: request.only.clone() };
         let JobResult { point, mut losses, .. } = self.job(stack, find).await?;
-        if self.has_old_leader().await? {
-            if !request.only.is_empty() {
-                return Err(self.failed("Error", &JobError::OldLeader));
-            }
+        if !request.only.is_empty() {
+            self.refuse_old_leader().await?;
+        } else if self.has_old_leader().await? {
             losses.push(
                 "a member of 0.3.0 leads the backups, and does not back up the present data first"
                     .to_owned(),
