@@ -95,24 +95,18 @@ impl Release {
         let is_url = release.contains("://");
         let folder = if is_url { downloads.path() } else { Path::new(release) };
 
-        let keys = key.map(|path| Ok::<_, ReleaseError>((path, read_keys(path)?))).transpose()?;
-
-        let sums = match &keys {
-            None if is_url => return Err(ReleaseError::NoKey),
-            Some((_, keys)) if is_url && feed::is_feed(release) => {
-                fetch_from_feed(release, keys, &all, folder, output).await?
+        let signer = key.map(Signer::read).transpose()?;
+        let sums = match &signer {
+            _ if !is_url => read_sums(folder, signer.as_ref(), output)?,
+            None => return Err(ReleaseError::NoKey),
+            Some(signer) if feed::is_feed(release) => {
+                fetch_from_feed(release, &signer.keys, &all, folder, output).await?
             }
-            keys => {
-                let base = release.trim_end_matches('/');
-                let url = |name| format!("{base}/{name}");
-                for name in [SUMS, "SHA256SUMS.sig"].into_iter().filter(|_| is_url) {
-                    download(&url(name), &folder.join(name), output).await?;
-                }
+            Some(signer) => {
                 // A wrong key shows before the large files are fetched.
-                let sums = read_sums(folder, keys.as_ref(), output)?;
-                for name in all.iter().filter(|_| is_url) {
-                    download(&url(name), &folder.join(name), output).await?;
-                }
+                download_all(release, &[SUMS, "SHA256SUMS.sig"], folder, output).await?;
+                let sums = read_sums(folder, Some(signer), output)?;
+                download_all(release, &all, folder, output).await?;
                 sums
             }
         };
@@ -155,6 +149,14 @@ async fn fetch_from_feed(
     Ok(sums)
 }
 
+async fn download_all(url: &str, names: &[&str], folder: &Path, output: &mut Output) -> Result<()> {
+    for name in names {
+        download(&format!("{}/{name}", url.trim_end_matches('/')), &folder.join(name), output)
+            .await?;
+    }
+    Ok(())
+}
+
 async fn download(url: &str, path: &Path, output: &mut Output) -> Result<()> {
     output.complain(format_args!("fetching {}", path.file_name().unwrap_or_default().display()));
     let answer = web().fetch(&WebRequest::get(url), DOWNLOAD_TIMEOUT, FILE_BYTES_MAX).await?;
@@ -165,15 +167,11 @@ async fn download(url: &str, path: &Path, output: &mut Output) -> Result<()> {
 }
 
 /// Returns the list of a directory's sums. With a key, it must be signed.
-fn read_sums(
-    folder: &Path,
-    keys: Option<&(&Path, TrustedKeys)>,
-    output: &mut Output,
-) -> Result<String> {
+fn read_sums(folder: &Path, signer: Option<&Signer<'_>>, output: &mut Output) -> Result<String> {
     let sums = std::fs::read_to_string(folder.join(SUMS))
         .map_err(|why| ReleaseError::NoRelease(folder.to_owned(), why))?;
-    match keys {
-        Some(keys) => verify(&sums, &folder.join(SUMS), keys)?,
+    match signer {
+        Some(signer) => signer.verify(&sums, &folder.join(SUMS))?,
         None => output.complain(
             "The release is checked by its sums alone; `--key` checks its signature too.",
         ),
@@ -181,19 +179,26 @@ fn read_sums(
     Ok(sums)
 }
 
-fn read_keys(path: &Path) -> Result<TrustedKeys> {
-    let pem = read_key_file(path).map_err(failed("read", path))?;
-    TrustedKeys::from_pem(&pem).map_err(|why| ReleaseError::Key(path.to_owned(), why))
+/// Public keys that may sign a release, with their file.
+struct Signer<'a> {
+    path: &'a Path,
+    keys: TrustedKeys,
 }
 
-/// Checks the signature beside the list at `path`, whose text is `sums`.
-fn verify(sums: &str, path: &Path, (key, keys): &(&Path, TrustedKeys)) -> Result<()> {
-    let signature = Image::in_file(&Files, path)?.signature;
-
-    if signature.is_some_and(|signature| keys.verify(&Sha256::digest(sums), &signature)) {
-        return Ok(());
+impl<'a> Signer<'a> {
+    fn read(path: &'a Path) -> Result<Self> {
+        let pem = read_key_file(path).map_err(failed("read", path))?;
+        let keys =
+            TrustedKeys::from_pem(&pem).map_err(|why| ReleaseError::Key(path.into(), why))?;
+        Ok(Self { path, keys })
     }
-    Err(ReleaseError::NotSigned(key.into()))
+
+    /// Checks the signature beside the list at `path`, whose text is `sums`.
+    fn verify(&self, sums: &str, path: &Path) -> Result<()> {
+        let signature = Image::in_file(&Files, path)?.signature;
+        let is_signed = signature.is_some_and(|own| self.keys.verify(&Sha256::digest(sums), &own));
+        if is_signed { Ok(()) } else { Err(ReleaseError::NotSigned(self.path.into())) }
+    }
 }
 
 fn checked(folder: &Path, name: &'static str, sums: &str) -> Result<Part> {
