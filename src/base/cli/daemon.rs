@@ -105,8 +105,9 @@ pub fn start_logging_to(level: &str, encoding: Encoding, outputs: &[String]) -> 
 /// Logs the failure that ends `program`, and the hint as a line of its own. The failure also becomes the status of the
 /// service, which the check of a boot passes on to the old system.
 pub fn log_failure(program: &str, error: &impl Hint) {
-    notify_status(&chain(error));
-    tracing::error!("{program}: {}", chain(error));
+    let causes = chain(error);
+    notify_status(&causes);
+    tracing::error!("{program}: {causes}");
     if let Some(hint) = error.hint() {
         tracing::error!("hint: {hint}");
     }
