@@ -75,7 +75,13 @@ fn grant(cluster: &Cluster, machine: &MachineObject) -> Grant {
         if let Some(service) = &unit.service {
             let (route, frontend) = service.frontend.listed();
             let listing = Listing { unit: name.clone(), port: service.port, route, frontend };
-            grant.listings.insert(directory::path(&directory::place(&unit, &machine.id)), listing);
+            let place = directory::place(&unit, &machine.id);
+            if !service.names.is_empty() {
+                let bare = Listing { port: None, route: None, frontend: None, ..listing.clone() };
+                let place = (directory::unhealthy(&place.0), place.1.clone());
+                grant.listings.insert(directory::path(&place), bare);
+            }
+            grant.listings.insert(directory::path(&place), listing);
         }
         grant.images.extend(unit.images.iter().cloned());
         grant.networks.extend(unit.networks().map(str::to_owned));

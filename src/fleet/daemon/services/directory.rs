@@ -31,6 +31,12 @@ pub fn place(unit: &Unit, machine: &str) -> Place {
     (unit.name.prefix().to_lowercase(), instance.unwrap_or(machine).to_lowercase())
 }
 
+/// Returns the name below which a service with `Names=` lists the instances that run and have been healthy, but are not
+/// now. No service has such a name, and the entries have no port and no route, so only steady addresses use them.
+pub fn unhealthy(service: &str) -> String {
+    format!("{service}@unhealthy")
+}
+
 pub fn path((service, instance): &Place) -> String {
     format!("{SERVICES}/{service}/{instance}")
 }
@@ -114,7 +120,7 @@ impl Directory {
     }
 
     /// Returns the instances behind the steady addresses. Returns `None` if they are not known.
-    pub(super) fn targets(&self) -> Option<Targets> {
+    pub fn targets(&self) -> Option<Targets> {
         self.read(|entries| self.names.read().targets(entries))
     }
 

@@ -224,6 +224,12 @@ impl Tracker {
         is_ready && !self.run.has_ended && !self.options.is_job
     }
 
+    /// Returns `true` if the unit's process runs, and it has been healthy on this machine.
+    pub fn is_last_resort(&self) -> bool {
+        let has_served = self.was_healthy || self.run.is_proven;
+        has_served && self.run.was_active && !self.run.has_ended
+    }
+
     fn pass(&mut self, now: Instant) {
         let passed = now - *self.run.passes_since.get_or_insert(now);
         self.run.was_active = true;

@@ -53,6 +53,14 @@ pub struct MonitorContext {
     pub loaded_units: watch::Sender<LoadedUnits>,
 }
 
+/// List in which a unit stands.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum List {
+    Healthy,
+    /// See [`directory::unhealthy`].
+    Unhealthy,
+}
+
 /// Unit that is watched.
 #[derive(Debug)]
 struct Watched {
@@ -115,9 +123,9 @@ impl Monitor {
         let turn = watched.turn.lock().await;
         watched.stop.cancel();
         drop(turn);
-        let was_listed = self.own_entry(&watched.unit).is_some();
+        let was_listed = self.own_entry(&self.place(&watched.unit, List::Healthy)).is_some();
         // The leader removes an entry that stays.
-        self.list(&watched, false).await.ok();
+        self.list(&watched, None).await.ok();
         self.report(unit, None);
         if was_listed {
             sleep(watched.options.stop_after).await;
@@ -172,9 +180,14 @@ impl Monitor {
             }
             last = last.filter(|_| is_active && !needs_restart);
             // Docker gives the address of a container that is gone to the next one.
-            let is_gone =
-                watched.options.has_peers && watched.options.container.is_some() && last.is_none();
-            self.publish(watched, tracker.report(), tracker.serves() && !is_gone).await;
+            let is_gone = watched.options.container.is_some() && last.is_none();
+            let list = if tracker.serves() && !(is_gone && watched.options.has_peers) {
+                Some(List::Healthy)
+            } else {
+                let has_names = !watched.options.names.is_empty();
+                (tracker.is_last_resort() && has_names && !is_gone).then_some(List::Unhealthy)
+            };
+            self.publish(watched, tracker.report(), list).await;
             // Without its secrets, the agent is still trying to start it, and reports why it cannot.
             if needs_restart && self.context.secrets.has_values(&name.to_string()) {
                 tracing::warn!(unit = %name, why = tracker.report().last_failure, "unit is not healthy; restarting");
@@ -245,16 +258,16 @@ impl Monitor {
         container.unwrap_or_else(|| self.context.address.borrow().clone())
     }
 
-    async fn publish(&self, watched: &Watched, report: &HealthReport, serves: bool) {
+    async fn publish(&self, watched: &Watched, report: &HealthReport, list: Option<List>) {
         let _turn = watched.turn.lock().await;
         let mut report = report.clone();
         let is_hidden = watched.launch.borrow().is_hidden;
         if report.condition == Condition::Healthy && is_hidden {
             report.condition = Condition::Standby;
         }
-        let serves = serves && !is_hidden;
-        if let Err(failure) = self.list(watched, serves).await
-            && serves
+        let list = list.filter(|_| !is_hidden);
+        if let Err(failure) = self.list(watched, list).await
+            && list == Some(List::Healthy)
         {
             report.condition = Condition::Starting;
             report.last_failure = shortened(format!("it cannot be listed: {failure}"));
@@ -262,21 +275,35 @@ impl Monitor {
         self.report(watched.unit.name.as_str(), Some(report));
     }
 
-    /// Writes or removes the entry of a unit, unless the lists are right.
-    async fn list(&self, watched: &Watched, is_listed: bool) -> Result<(), KeysFailure> {
-        let MonitorContext { registry, directory, machine, .. } = &self.context;
-        let place = self.place(&watched.unit);
-        let own = self.own_entry(&watched.unit);
-        let (route, frontend) = watched.options.frontend.listed();
-        let wanted = is_listed.then(|| Entry {
+    /// Puts a unit into one list, and then takes it off the other. So its names lead somewhere all the time.
+    async fn list(&self, watched: &Watched, wanted: Option<List>) -> Result<(), KeysFailure> {
+        let MonitorContext { registry, machine, .. } = &self.context;
+        let mut entry = Entry {
             host: self.host(watched),
-            port: watched.options.port,
-            route,
-            frontend,
             unit: watched.unit.name.to_string(),
             machine: machine.clone(),
             registry: registry.paths().root().to_owned(),
-        });
+            ..Entry::default()
+        };
+        if wanted == Some(List::Healthy) {
+            entry.port = watched.options.port;
+            (entry.route, entry.frontend) = watched.options.frontend.listed();
+        }
+
+        let mut result = match wanted {
+            Some(list) => self.set_entry(self.place(&watched.unit, list), Some(entry)).await,
+            None => Ok(()),
+        };
+        for other in [List::Healthy, List::Unhealthy].into_iter().filter(|it| Some(*it) != wanted) {
+            result = result.and(self.set_entry(self.place(&watched.unit, other), None).await);
+        }
+        result
+    }
+
+    /// Writes or removes an entry of this machine, unless it is right.
+    async fn set_entry(&self, place: Place, wanted: Option<Entry>) -> Result<(), KeysFailure> {
+        let MonitorContext { registry, directory, .. } = &self.context;
+        let own = self.own_entry(&place);
         match (own, wanted) {
             (own, Some(wanted)) if own.as_ref() != Some(&wanted) => {
                 registry.list(&place, &wanted).await?;
@@ -295,15 +322,16 @@ impl Monitor {
         Ok(())
     }
 
-    fn own_entry(&self, unit: &Unit) -> Option<Entry> {
-        self.context
-            .directory
-            .get(&self.place(unit))
-            .filter(|entry| entry.machine == self.context.machine)
+    fn own_entry(&self, place: &Place) -> Option<Entry> {
+        self.context.directory.get(place).filter(|entry| entry.machine == self.context.machine)
     }
 
-    fn place(&self, unit: &Unit) -> Place {
-        directory::place(unit, &self.context.machine)
+    fn place(&self, unit: &Unit, list: List) -> Place {
+        let (service, instance) = directory::place(unit, &self.context.machine);
+        match list {
+            List::Healthy => (service, instance),
+            List::Unhealthy => (directory::unhealthy(&service), instance),
+        }
     }
 
     fn report(&self, unit: &str, report: Option<HealthReport>) {

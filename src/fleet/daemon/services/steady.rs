@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::daemon::services::directory::{Directory, Entries};
+use crate::daemon::services::directory::{Directory, Entries, unhealthy};
 use crate::daemon::services::forwarding::{ABORT, HAIRPIN, NETWORK, Targets, table, unlisted};
 use crate::daemon::services::losses;
 use base::durable_file::{self, Attributes};
@@ -70,10 +70,12 @@ impl Names {
         Some((service, *self.addresses.get(service)?))
     }
 
-    /// Returns the addresses of the listed instances, by steady address.
+    /// Returns the addresses of the listed instances, by steady address. Without a healthy one, a slow one is better
+    /// than none.
     pub(super) fn targets(&self, entries: &Entries) -> Targets {
-        let hosts = |service| {
-            let listed = entries.get(service).into_iter().flat_map(BTreeMap::values);
+        let hosts = |service: &String| {
+            let listed = entries.get(service).or_else(|| entries.get(&unhealthy(service)));
+            let listed = listed.into_iter().flat_map(BTreeMap::values);
             listed.filter_map(|entry| entry.host.parse().ok()).collect()
         };
         self.addresses.iter().map(|(service, address)| (*address, hosts(service))).collect()
