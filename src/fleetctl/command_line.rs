@@ -16,6 +16,8 @@ use crate::secret;
 use crate::settings::Settings;
 use crate::shell::terminal::Tty;
 use crate::stack::compose_files::is_compose;
+use crate::stack::locks::Queue;
+use crate::stack::rollback::Rollback;
 use crate::stack::{Extent, StackDeploy};
 use crate::subjects::{self, Subject};
 use crate::units::remote::{JournalOptions, Target};
@@ -27,6 +29,8 @@ use fleet_api::wire::api::{Machine, Unit, UnitState};
 use fleet_api::wire::service_api::ServiceChange;
 use fleet_api::wire::service_record::Hold;
 use stacks::compose::Request;
+use stacks::gather::Reach;
+use stacks::returns::Return;
 
 /// An operation on the cluster.
 #[derive(Debug)]
@@ -95,6 +99,7 @@ pub(crate) enum Operation {
         wait_limit: WaitLimit,
     },
     /// Deploy Compose files.
+    Rollback(String, Rollback),
     DeployStack(Box<StackDeploy>),
     DestroyStack(Box<Request>),
     Data(data::Verb),
@@ -190,7 +195,8 @@ impl Arguments<'_> {
                 request,
                 extent: if self.is_set("plan") { Extent::PlanOnly } else { Extent::Whole },
                 consent: self.consent(),
-                prunes: self.is_set("prune"),
+                reach: Reach { prunes: self.is_set("prune"), takes_over: self.is_set("take-over") },
+                queue: if self.is_set("wait") { Queue::Wait } else { Queue::Refuse },
                 backs_up: !self.is_set("no-backup"),
                 wait_limit: self.wait_limit()?,
             })),
@@ -226,6 +232,8 @@ impl Arguments<'_> {
                 "registry",
                 "pull",
                 "prune",
+                "take-over",
+                "wait",
                 "isolate",
                 "no-backup",
             ];
@@ -243,6 +251,11 @@ impl Arguments<'_> {
             return Err(ArgumentError::HeldStack);
         }
         Ok(Some(self.request(files)))
+    }
+
+    pub(crate) fn rollback(&self, number: Option<u32>, wait_limit: WaitLimit) -> Rollback {
+        let wish = Return { number, keeps_secrets: self.is_set("keep-secrets") };
+        Rollback { wish, consent: self.consent(), wait_limit }
     }
 
     pub(crate) fn request(&self, files: &[String]) -> Request {
@@ -339,7 +352,7 @@ impl Arguments<'_> {
             }
             "scale" => ServiceChange::Scale(number("number").unwrap_or_default()),
             "promote" => ServiceChange::Promote,
-            _ => ServiceChange::Rollback(number("number")),
+            _ => return Operation::Rollback(name, self.rollback(number("number"), wait_limit)),
         };
         Operation::ChangeService { name, change, wait_limit }
     }

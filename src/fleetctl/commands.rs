@@ -2,7 +2,7 @@
 
 use clap::{Arg, ArgAction, Command};
 
-use crate::arguments::{switch, value};
+use crate::arguments::{switch, value, yes};
 use crate::data;
 use crate::data::backups;
 use crate::secret;
@@ -132,9 +132,11 @@ fn service_commands() -> [Command; 7] {
             .arg(number("number", "N").required(true))
             .arg(no_block()),
         named("promote", "Complete a canary or blue-green deploy").arg(no_block()),
-        named("rollback", "Cancel a deploy, or return to an earlier version")
-            .arg(number("number", "VERSION"))
-            .arg(no_block()),
+        named("rollback", "Cancel a deploy, or return to an earlier version").args([
+            number("number", "VERSION"),
+            yes(),
+            no_block(),
+        ]),
         named("history", "List the last versions of a service").arg(output::format_argument()),
         named(
             "exec",
@@ -160,28 +162,28 @@ fn service_commands() -> [Command; 7] {
     ]
 }
 
-fn stack_name() -> Arg {
+pub(crate) fn stack_name() -> Arg {
     Arg::new("stack")
         .long("name")
         .value_name("STACK")
         .help("Name of the stack [default: that of the Compose file's directory]")
 }
 
-fn env_file() -> Arg {
+pub(crate) fn env_file() -> Arg {
     value("env-file")
         .value_name("FILE")
         .action(ArgAction::Append)
         .help("Read the variables of the Compose files from this file [default: .env]")
 }
 
-fn stack_flags() -> [Arg; 13] {
+fn stack_flags() -> [Arg; 15] {
     [
         switch("dry-run").help("Only print the units of the Compose files; this needs no cluster"),
         switch("show-secrets").requires("dry-run").help("Also print the values from `.env`, `env_file` and the shell"),
         switch("plan")
             .conflicts_with("dry-run")
-            .help("Only show what would restart, and which data would be new, kept or left behind"),
-        switch("yes").help("Do not ask before data is left behind, or a site is closed"),
+            .help("Only show what would change, and which data would be new, kept or left behind"),
+        switch("yes").help("Do not ask before data, a value or a guard is lost, or a site is closed"),
         stack_name(),
         env_file(),
         value("profile")
@@ -202,6 +204,8 @@ fn stack_flags() -> [Arg; 13] {
             .default_missing_value("true")
             .help("Let containers reach only their networks, from now on; a change stops the stack once"),
         switch("prune").help("Destroy the services that have left the Compose files"),
+        switch("take-over").help("Replace the services of other stacks that have the same routes"),
+        switch("wait").help("Wait for another deploy of the stack, instead of failing"),
     ]
 }
 

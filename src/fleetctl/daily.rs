@@ -1,5 +1,6 @@
 //! The verbs of `corebox` for daily work. They are those of `fleetctl`, with the Compose file of the directory as their default.
 
+use std::collections::BTreeSet;
 use std::io::IsTerminal as _;
 use std::path::Path;
 
@@ -8,7 +9,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use crate::arguments::{ArgumentError, Arguments, JOURNAL_LINES, switch, value, yes};
 use crate::carry_out;
 use crate::command_line::{Invocation, Operation};
-use crate::commands::{self, no_block, since};
+use crate::commands::{self, env_file, no_block, since, stack_name};
 use crate::complete;
 use crate::settings::Settings;
 use crate::shell::terminal::Tty;
@@ -55,12 +56,13 @@ pub fn commands() -> Vec<Command> {
     });
     let file = value("file").short('f').value_name("FILE").action(ArgAction::Append).hide(true);
     let data = OF_STACKS.into_iter().fold(of_fleetctl("data"), |data, name| {
-        data.mut_subcommand(name, |verb| verb.mut_arg("name", |stack| stack.required(false)))
+        data.mut_subcommand(name, |verb| {
+            of_project(verb).mut_arg("name", |stack| stack.required(false))
+        })
     });
-    let version = Arg::new("number").value_name("VERSION").value_parser(clap::value_parser!(u32));
+    let version = Arg::new("number").value_name("NUMBER").value_parser(clap::value_parser!(u32));
 
-    vec![
-        deploy.arg(file),
+    let on_subjects = [
         verb("ps", "List the instances, with their machines and states")
             .args([switch("all").short('a').help("List those of all stacks"), format_argument()]),
         verb("logs", "Show the logs of all instances, also of replaced ones").args(log_flags()),
@@ -80,25 +82,38 @@ pub fn commands() -> Vec<Command> {
             Arg::new("count").value_name("NUMBER"),
             no_block(),
         ]),
-        verb("rollback", "Undo the last deploy, or return a service to a version")
-            .args([version, no_block()]),
+        verb(
+            "rollback",
+            "Undo the last deploy, or return to a stack's release or a service's version",
+        )
+        .args([version, yes(), no_block()])
+        .arg(switch("keep-secrets").help("Keep the present values of the stack's secrets")),
         Command::new("promote")
             .about("Complete a canary or blue-green deploy")
             .args([service(), no_block()]),
-        verb("history", "List the last versions").arg(format_argument()),
+        verb("history", "List the last releases of a stack, or versions of a service")
+            .arg(format_argument()),
         verb("why", "Explain why an instance has no machine, does not run, or cannot connect").arg(
             value("to")
                 .value_name("TARGET")
                 .help("Say whether it reaches a service, MACHINE:PORT, `internet` or `lan`"),
         ),
         verb("destroy", "Remove services; their data stays").arg(yes()),
+    ];
+    let others = [
         of_fleetctl("drain"),
         of_fleetctl("undrain"),
         of_fleetctl("login")
             .about("Store the login of a container registry; standard input is the password"),
         data.about("List, back up, restore and move the data of services"),
         of_fleetctl("secret"),
-    ]
+    ];
+    [deploy.arg(file)].into_iter().chain(on_subjects.map(of_project)).chain(others).collect()
+}
+
+/// Adds the flags that decide which stack a Compose file stands for.
+fn of_project(verb: Command) -> Command {
+    verb.args([stack_name(), env_file()])
 }
 
 fn log_flags() -> [Arg; 6] {
@@ -195,16 +210,26 @@ impl Arguments<'_> {
             |(name, own): (_, &ArgMatches)| OF_STACKS.contains(&name) && !own.contains_id("name");
         match verb {
             "deploy" => self.deploy(),
-            "data" if self.matches.subcommand().is_some_and(lacks_stack) => {
-                let project = self.project(Vec::new())?;
-                Ok((self.invocation(verb, None, Some(project.stack.clone()))?, Some(project)))
+            "data"
+                if let Some((_, matches)) =
+                    self.matches.subcommand().filter(|it| lacks_stack(*it)) =>
+            {
+                let project = Arguments { matches, ..*self }.project_or_stack(None)?;
+                Ok((
+                    self.invocation(verb, None, Some(project.stack.clone()))?,
+                    Some(project).filter(|it| !it.files.is_empty()),
+                ))
             }
             "data" | "drain" | "undrain" | "login" | "secret" => {
                 Ok((self.invocation(verb, None, None)?, None))
             }
             _ => {
                 let (subject, verb) = self.on_subject(verb)?;
-                let implied = subject.project.clone().filter(|_| !self.matches.contains_id("name"));
+                let implied = subject
+                    .project
+                    .clone()
+                    .filter(|it| subject.name.is_none() && !it.files.is_empty());
+                let implied = implied.filter(|it| it.files != self.words("name"));
                 Ok((
                     Invocation::Operation(
                         Box::new(self.settings()?),
@@ -228,6 +253,20 @@ impl Arguments<'_> {
         match stack.notes.refusals.pop_first().filter(|_| stack.name.is_empty()) {
             Some(refusal) => Err(ArgumentError::Project(refusal)),
             None => Ok(Project { stack: stack.name, keys: stack.keys, files }),
+        }
+    }
+
+    fn has_project_flags(&self) -> bool {
+        ["stack", "env-file"].iter().any(|flag| !self.words(flag).is_empty())
+    }
+
+    /// Reads a Compose file, or else that of this directory. Where there is none, `--name` is enough.
+    fn project_or_stack(&self, file: Option<String>) -> Result<Project, ArgumentError> {
+        match (self.project(Vec::from_iter(file)), self.words("stack").pop()) {
+            (Err(ArgumentError::NoProject), Some(name)) => {
+                Ok(Project { stack: name.to_lowercase(), keys: BTreeSet::new(), files: Vec::new() })
+            }
+            (project, _) => project,
         }
     }
 
@@ -285,19 +324,22 @@ impl Arguments<'_> {
                 )
             }
             "promote" => Verb::Change(ServiceChange::Promote, wait_limit),
-            "rollback" => Verb::Change(
-                ServiceChange::Rollback(self.matches.get_one("number").copied()),
-                wait_limit,
-            ),
+            "rollback" => {
+                // In the directory of a stack, the number stands alone.
+                let given = self.matches.get_one("number").copied();
+                let is_number = |word: &mut String| given.is_none() && word.parse::<u32>().is_ok();
+                let alone = name.take_if(is_number).and_then(|word| word.parse().ok());
+                Verb::Rollback(self.rollback(given.or(alone), wait_limit))
+            }
             _ => Verb::Destroy { is_agreed: self.is_set("yes") },
         };
 
         let file = name.take_if(|name| is_compose(name) && Path::new(name).is_file());
-        let project = match self.project(Vec::from_iter(file)) {
+        let project = match self.project_or_stack(file) {
             _ if self.is_set("all") => None,
             Err(ArgumentError::NoProject) if matches!(verb, Verb::List(_)) => None,
             // A broken file must not be in the way of a full name.
-            Err(_) if name.is_some() => None,
+            Err(_) if name.is_some() && !self.has_project_flags() => None,
             project => Some(project?),
         };
         Ok((Subject { name, project }, verb))

@@ -37,6 +37,9 @@ impl Session {
             Operation::ChangeService { name, change, wait_limit } => {
                 Box::pin(self.on_service(&name, change, wait_limit)).await
             }
+            Operation::Rollback(name, rollback) => {
+                Box::pin(self.on_rollback(&name, rollback)).await
+            }
             Operation::DeployStack(deploy) => Box::pin(self.deploy_stack(*deploy)).await,
             Operation::DestroyStack(request) => self.destroy_stack(&request).await,
             Operation::Data(verb) => self.on_data(verb).await,

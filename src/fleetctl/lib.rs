@@ -83,7 +83,11 @@ fn complete(
                     | Operation::Backups(_)
                     | Operation::Data(data::Verb::Export(_, Some(_)))
                     | Operation::Drain { moves_data: true, .. }
-                    | Operation::OnSubject(_, subjects::Verb::Destroy { .. })
+                    | Operation::OnSubject(
+                        _,
+                        subjects::Verb::Destroy { .. } | subjects::Verb::Rollback(_)
+                    )
+                    | Operation::Rollback(..)
             );
             (settings, needs_store)
         }

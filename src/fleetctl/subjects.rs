@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::arguments::{Replace, WaitLimit};
-use crate::services::deploying::{HISTORY, history_cells};
 use crate::session::{CommandResult, Session};
 use crate::shell::terminal::Tty;
+use crate::stack::rollback::Rollback;
 use crate::targets::why_idle;
 use crate::units::remote::JournalOptions;
 use base::cli::consent::Consent;
@@ -25,7 +25,7 @@ use stacks::cluster::by_id;
 #[derive(Debug, Clone)]
 pub(crate) struct Project {
     pub(crate) stack: String,
-    /// Names of its services.
+    /// Names of its services. There are none if only `--name` has named the stack.
     pub(crate) keys: BTreeSet<String>,
     pub(crate) files: Vec<String>,
 }
@@ -49,6 +49,7 @@ pub(crate) enum Verb {
     Run(Box<OneOff>),
     Restart,
     Change(ServiceChange, WaitLimit),
+    Rollback(Rollback),
     Destroy {
         is_agreed: bool,
     },
@@ -69,10 +70,8 @@ impl Subject {
     fn qualified(&self) -> Option<String> {
         let (name, project) = self.name.as_ref().zip(self.project.as_ref())?;
         let (key, instance) = name.split_at(name.find('@').unwrap_or(name.len()));
-        project
-            .keys
-            .contains(key)
-            .then(|| format!("{}.{}{instance}", key.to_lowercase(), project.stack))
+        let is_own = project.keys.contains(key) || (project.files.is_empty() && !key.contains('.'));
+        is_own.then(|| format!("{}.{}{instance}", key.to_lowercase(), project.stack))
     }
 }
 
@@ -144,8 +143,10 @@ impl Session {
         }
         let is_plain = is_named && !is_other;
 
-        let Verb::Change(change, _) = verb else {
-            return self.on_meant(meant, verb, is_plain).await;
+        let change = match (&verb, &meant) {
+            (Verb::Change(change, _), _) => *change,
+            (Verb::Rollback(own), Meant::Service(_)) => ServiceChange::Rollback(own.wish.number),
+            _ => return self.on_meant(meant, verb, is_plain).await,
         };
         let services = meant.clone().services();
         let work =
@@ -153,7 +154,16 @@ impl Session {
         self.changing(&services, change, work).await
     }
 
-    /// Carries out `fleetctl scale`, `promote` or `rollback`.
+    /// Carries out `fleetctl rollback`.
+    pub(crate) async fn on_rollback(&mut self, typed: &str, rollback: Rollback) -> CommandResult {
+        let service = self.service(typed).await?;
+        let work =
+            async |session: &mut Self| session.roll_back_service(&service, rollback, false).await;
+        let change = ServiceChange::Rollback(rollback.wish.number);
+        self.changing(std::slice::from_ref(&service), change, work).await
+    }
+
+    /// Carries out `fleetctl scale` or `promote`.
     pub(crate) async fn on_service(
         &mut self,
         typed: &str,
@@ -217,13 +227,10 @@ impl Session {
                 self.destroy(&[service.name], endless).await
             }
             (Verb::Destroy { .. }, Meant::Unit(_)) => self.destroy(names, endless).await,
-            (Verb::Change(ServiceChange::Rollback(None), limit), Meant::Stack(_, all)) => {
-                self.undo(all, limit).await
+            (Verb::Rollback(rollback), Meant::Stack(_, all)) => {
+                self.roll_back_stack(&name, &all, rollback).await
             }
-            (Verb::History(format), Meant::Stack(_, all)) => {
-                self.history_of_stack(&all, format);
-                Ok(())
-            }
+            (Verb::History(format), Meant::Stack(..)) => self.list_releases(&name, format).await,
             (Verb::List(format), meant @ (Meant::Stack(..) | Meant::Service(_))) => {
                 self.list_instances(&meant.services(), format).await
             }
@@ -234,8 +241,8 @@ impl Session {
                 self.run_once(&service, &command).await
             }
             (Verb::History(format), Meant::Service(_)) => self.history(&name, format).await,
-            (Verb::Change(ServiceChange::Rollback(version), limit), Meant::Service(service)) => {
-                self.roll_back(&service, version, limit).await
+            (Verb::Rollback(rollback), Meant::Service(service)) => {
+                self.roll_back_service(&service, rollback, true).await
             }
             (Verb::Change(change, limit), Meant::Service(_)) => {
                 self.change_service(&name, change, limit).await
@@ -310,71 +317,6 @@ impl Session {
         Ok(())
     }
 
-    /// Returns to an earlier version, and to its number of instances if its file has another one.
-    async fn roll_back(
-        &mut self,
-        service: &Service,
-        version: Option<u32>,
-        limit: WaitLimit,
-    ) -> CommandResult {
-        let name = &service.name;
-        self.change_service(name, ServiceChange::Rollback(version), limit).await?;
-
-        let now = self.service(name).await?;
-        match now.declared.filter(|_| {
-            now.declared != service.declared && service.next.is_none() && !now.is_stopped
-        }) {
-            Some(count) => self.change_service(name, ServiceChange::Scale(count), limit).await,
-            None => Ok(()),
-        }
-    }
-
-    /// Rolls back the services that the last deploy of a stack has changed.
-    async fn undo(&mut self, services: Vec<Service>, limit: WaitLimit) -> CommandResult {
-        let mut has_undone = false;
-        // One that has returned by itself may be healthy only once the others have followed.
-        let mut changed: Vec<_> = of_last_deploy(&services).collect();
-        changed.sort_by_key(|service| service.has_returned);
-
-        for service in changed {
-            let is_earlier = |number| service.stable.is_some_and(|stable| number < stable);
-            let has_earlier =
-                service.versions.iter().any(|it| is_earlier(it.number) && it.failure.is_empty());
-            if has_earlier
-                || (service.stable.is_some() && (service.has_returned || service.next.is_some()))
-            {
-                self.roll_back(service, None, limit).await?;
-                has_undone = true;
-            } else {
-                self.output
-                    .complain(format_args!("{} has no earlier version, and stays", service.name));
-            }
-        }
-        if has_undone { Ok(()) } else { Err(self.refuse("Nothing is rolled back")) }
-    }
-
-    fn history_of_stack(&mut self, services: &[Service], format: Format) {
-        let mut all: Vec<_> =
-            services.iter().flat_map(|it| it.versions.iter().map(move |own| (it, own))).collect();
-        all.sort_by_key(|(service, version)| (version.time, &service.name, version.number));
-
-        if format == Format::Table {
-            let row = |&(service, version): &(&Service, _)| {
-                [vec![short_name(&service.name).to_owned()], history_cells(service, version)]
-                    .concat()
-            };
-            let rows: Vec<_> = all.iter().map(row).collect();
-            return self.print_table(&HISTORY, &rows);
-        }
-        let row = |(service, version): (&Service, _)| {
-            let mut row = serde_json::json!(version);
-            row["service"] = short_name(&service.name).into();
-            row
-        };
-        let rows: Vec<_> = all.into_iter().map(row).collect();
-        self.print_records(format, &rows);
-    }
-
     async fn list_instances(&mut self, services: &[Service], format: Format) -> CommandResult {
         if format != Format::Table {
             self.print_records(format, services);
@@ -423,15 +365,4 @@ impl Session {
         self.print_table(&["NAME", "VERSION", "MACHINE", "IMAGE", "STATE"], &rows);
         Ok(())
     }
-}
-
-/// Returns the services that the last deploy has changed or tried to change. One that is undone no longer counts.
-fn of_last_deploy(services: &[Service]) -> impl Iterator<Item = &Service> {
-    let time = |service: &Service| {
-        let version =
-            if service.has_returned { service.versions.last() } else { service.current() };
-        version.map(|version| version.time)
-    };
-    let last = services.iter().filter_map(time).max();
-    services.iter().filter(move |service| last.is_some() && time(service) == last)
 }

@@ -1,19 +1,19 @@
 //! Takes the steps of a deploy or a restore.
 
-use std::collections::BTreeMap;
-
 use crate::cluster::{Cluster, Vault};
 use crate::compose;
 use crate::error::{Result, StackError};
+use crate::gather::Facts;
 use crate::images;
-use crate::plan::Step;
+use crate::plan::{self, Step};
 use crate::preflight::{Place, Preflight};
 use crate::progress::{Progress, Report, Warning};
 use fleet_api::client::FleetError;
-use fleet_api::wire::JobState;
 use fleet_api::wire::backups::POLICIES;
 use fleet_api::wire::events::printable;
-use fleet_api::wire::service_api::{Deploy, Service, ServiceChange};
+use fleet_api::wire::service_api::{Deploy, ServiceChange};
+use fleet_api::wire::stack_api::Text;
+use fleet_api::wire::stack_record::StackRecord;
 use rpc::document;
 use rpc::keys::Write;
 
@@ -25,10 +25,7 @@ pub trait Observer: Report {
     type Error;
 
     /// Waits until a service is at rest, and fails unless it is healthy then.
-    fn follow(
-        &mut self,
-        service: Service,
-    ) -> impl Future<Output = std::result::Result<(), Self::Error>>;
+    fn follow(&mut self, unit: &str) -> impl Future<Output = std::result::Result<(), Self::Error>>;
 
     /// Takes the failure of a step.
     fn fail(&mut self, error: StackError) -> Self::Error;
@@ -38,10 +35,6 @@ pub trait Observer: Report {
 struct Run<'a, O> {
     cluster: &'a Cluster,
     observer: &'a mut O,
-    /// Services as fleet has described them at the start of their changes.
-    begun: BTreeMap<&'a str, Service>,
-    /// Services whose files are rescued, and whose earlier versions do not mount them.
-    exposed: BTreeMap<&'a str, &'a compose::Service>,
 }
 
 /// Takes the steps in their order, up to the first that fails.
@@ -50,31 +43,36 @@ pub async fn apply<O: Observer>(
     steps: &[Step<'_>],
     observer: &mut O,
 ) -> std::result::Result<(), O::Error> {
-    let mut run = Run { cluster, observer, begun: BTreeMap::new(), exposed: BTreeMap::new() };
-    for (at, step) in steps.iter().enumerate() {
-        let taken = if let Step::Follow(units) = step {
-            run.follow(units).await
+    let mut run = Run { cluster, observer };
+    for step in steps {
+        if let Step::Follow(unit) = step {
+            run.observer.follow(unit).await?;
         } else {
-            run.take(step).await.map_err(|error| run.observer.fail(error))
-        };
-        let Err(error) = taken else { continue };
-
-        // The rollouts that have begun together with this one go on.
-        if let Step::Deploy { unit: refused, .. } = step
-            && let Some(Step::Follow(units)) =
-                steps[at..].iter().find(|later| matches!(later, Step::Follow(_)))
-            && units.contains(refused)
-        {
-            let begun = units.iter().copied().filter(|unit| run.begun.contains_key(unit));
-            let begun: Vec<_> = begun.collect();
-            run.follow(&begun).await.ok();
+            run.take(step).await.map_err(|error| run.observer.fail(error))?;
         }
-        if matches!(step, Step::Deploy { .. } | Step::Follow(_)) {
-            run.name_rescued_files();
-        }
-        return Err(error);
     }
     Ok(())
+}
+
+impl Facts {
+    /// Hands the prepared release over to the cluster. Returns the record, which has no rollout if nothing changes.
+    pub async fn commit(&self, cluster: &Cluster) -> Result<StackRecord> {
+        let committed = cluster.fleet.commit(&self.stack.name, &plan::commit(self)).await;
+        committed.map_err(StackError::fleet(format!("Error deploying {}", self.stack.name)))
+    }
+
+    /// Says where the rescued files are that the earlier versions do not find, after a failure. With the commit, most of
+    /// those versions have got mounts for them.
+    pub fn name_rescued_files(&self, is_committed: bool, report: &mut impl Report) {
+        let exposed =
+            self.stack.services.iter().filter(|it| !is_committed || it.fallback.is_none());
+        for compose::Service { key, rescued, kept, .. } in exposed {
+            let places = rescued.keys().map(|path| (path, &kept[path]));
+            for (path, volume) in places.filter(|(_, volume)| !volume.is_empty()) {
+                report.warn(Warning::Rescued { key, path, volume });
+            }
+        }
+    }
 }
 
 impl<'a, O: Observer> Run<'a, O> {
@@ -98,12 +96,16 @@ impl<'a, O: Observer> Run<'a, O> {
                 for (container, machine) in containers {
                     self.rescue(service, container, &machine.id).await?;
                 }
-                self.exposed.insert(service.unit.as_str(), service);
                 Ok(())
             }
             Step::SetHome { data, machine } => {
                 let moved = cluster.fleet.move_data(data, Some(machine), None).await;
                 moved.map_err(StackError::fleet(format!("Error with the data `{data}`")))
+            }
+            Step::StoreText { stack, unit, file } => {
+                let text = Text { unit: unit.to_string(), options: file.options().to_vec() };
+                let stored = cluster.fleet.store_text(stack, &text).await;
+                stored.map_err(StackError::fleet(format!("Error deploying {unit}")))
             }
             Step::Remove(unit) => {
                 self.observer.progress(Progress::Removing(unit));
@@ -114,9 +116,7 @@ impl<'a, O: Observer> Run<'a, O> {
             Step::Deploy { unit, deploy, smaller } => {
                 self.deploy(unit, deploy, smaller.as_ref()).await
             }
-            Step::Scale { unit, count, if_they_fit } => {
-                self.scale(unit, *count, *if_they_fit).await
-            }
+            Step::Scale { unit, count } => self.scale(unit, *count).await,
             Step::SupplySpares(facts) => images::supply_spares(cluster, facts, self.observer).await,
             Step::RemoveUnusedSecrets(stack) => cluster.remove_unused_secrets(stack).await,
             // Its failure is the observer's own.
@@ -157,84 +157,42 @@ impl<'a, O: Observer> Run<'a, O> {
         Ok(())
     }
 
-    fn name_rescued_files(&mut self) {
-        for compose::Service { key, rescued, kept, .. } in self.exposed.values() {
-            let places = rescued.keys().map(|path| (path, &kept[path]));
-            for (path, volume) in places.filter(|(_, volume)| !volume.is_empty()) {
-                self.observer.warn(Warning::Rescued { key, path, volume });
-            }
-        }
-    }
-
     async fn deploy(
         &mut self,
-        unit: &'a str,
+        unit: &str,
         deploy: &Deploy,
         smaller: Option<&Deploy>,
     ) -> Result<()> {
-        let (fleet, failed) =
-            (&self.cluster.fleet, || StackError::fleet(format!("Error deploying {unit}")));
-        // The record of a global service does not know of its stop.
-        if !unit.contains("@.")
-            && let Some(stored) = self.cluster.unit(unit).await?
-            && stored.desired_state == Some(JobState::Loaded)
-        {
-            fleet.set_desired(unit, JobState::Launched).await.map_err(failed())?;
-        }
-
+        let fleet = &self.cluster.fleet;
         let answer = match (fleet.deploy(unit, deploy).await, smaller) {
             (Err(FleetError::Refused { code: CONFLICT, .. }), Some(smaller)) => {
                 fleet.deploy(unit, smaller).await
             }
             (answer, _) => answer,
         };
-        let mut service =
-            answer.map_err(failed())?.ok_or(StackError::Unsupported("cannot deploy"))?;
-        if let Some(version) = service.next {
-            self.observer.progress(Progress::Deploying { unit, version });
-        }
 
-        if !deploy.fallback.is_empty() {
-            self.exposed.remove(unit);
+        let service = answer.map_err(StackError::fleet(format!("Error deploying {unit}")))?;
+        if service.ok_or(StackError::Unsupported("cannot deploy"))?.next.is_some() {
+            self.observer.progress(Progress::Deploying(unit));
         }
-        // The owner has agreed to that.
-        service.left_behind.clear();
-        self.begun.insert(unit, service);
         Ok(())
     }
 
-    async fn scale(&mut self, unit: &'a str, wanted: u32, if_they_fit: bool) -> Result<()> {
-        let present = self.service(unit).await?.wanted;
+    async fn scale(&mut self, unit: &str, wanted: u32) -> Result<()> {
+        let service = self.cluster.service(unit).await?;
+        let present = service.ok_or_else(|| StackError::NoService(unit.to_owned()))?.wanted;
         if present == wanted as usize {
             return Ok(());
         }
 
         match self.cluster.fleet.change_service(unit, ServiceChange::Scale(wanted)).await {
-            Err(FleetError::Refused { code: CONFLICT, message: why }) if if_they_fit => {
+            Err(FleetError::Refused { code: CONFLICT, message: why }) => {
                 self.observer.warn(Warning::TooFew { unit, present, wanted, why });
+                Ok(())
             }
             scaled => {
-                let scaled =
-                    scaled.map_err(StackError::fleet(format!("Error with service {unit}")))?;
-                self.begun.extend(scaled.map(|service| (unit, service)));
+                scaled.map(drop).map_err(StackError::fleet(format!("Error with service {unit}")))
             }
         }
-        Ok(())
-    }
-
-    async fn follow(&mut self, units: &[&'a str]) -> std::result::Result<(), O::Error> {
-        let mut result = Ok(());
-        for unit in units {
-            let service = match self.begun.remove(unit) {
-                Some(service) => service,
-                None => self.service(unit).await.map_err(|error| self.observer.fail(error))?,
-            };
-            result = result.and(self.observer.follow(service).await);
-        }
-        result
-    }
-
-    async fn service(&self, unit: &str) -> Result<Service> {
-        self.cluster.service(unit).await?.ok_or_else(|| StackError::NoService(unit.to_owned()))
     }
 }

@@ -12,6 +12,7 @@ use crate::secrets;
 use fleet_api::client::FleetError;
 use fleet_api::wire::data;
 use fleet_api::wire::service::{MachinePort, SECTION, machine_ports};
+use fleet_api::wire::service_api::Trial;
 
 impl Facts {
     /// Refuses what the cluster would refuse for any service.
@@ -31,7 +32,9 @@ impl Facts {
             report.warn(Warning::NoData(missing));
         }
 
-        match cluster.fleet.check(&state.trial(stack)).await {
+        let trial =
+            Trial { goes_back: self.returns_to.is_some(), ..state.trial(stack, self.prunes) };
+        match cluster.fleet.check(&trial).await {
             Err(FleetError::Refused { code: 409, message }) => Err(StackError::Trial(message)),
             checked => checked.map_err(StackError::fleet("Error deploying")),
         }?;

@@ -26,6 +26,14 @@ pub enum StackError {
     /// The daemon is one of CoreOS.
     #[error("This version of fleetd {0}")]
     Unsupported(&'static str),
+    #[error("This version of fleetd knows no releases of stacks")]
+    NoReleases,
+    #[error("Nothing is rolled back: {0} has no earlier release")]
+    NoEarlierRelease(String),
+    #[error("Nothing is rolled back: the history of {stack} has no release {number}")]
+    UnknownRelease { stack: String, number: u32 },
+    #[error("Nothing is rolled back: the cluster has lost the text of {0}")]
+    LostText(String),
     #[error("Service {0} not found")]
     NoService(String),
     #[error("the Compose file is refused")]
@@ -100,12 +108,14 @@ impl Hint for StackError {
         let hint = match self {
             Self::Fleet { source, .. } => return source.hint(),
             Self::NoService(_) => "`corebox ps --all` lists them",
+            Self::NoReleases => "update the cluster, or use the `corebox` of its version",
+            Self::UnknownRelease { stack, .. } => &format!("`corebox history {stack}` lists them"),
             Self::NoStore => HINT_NO_STORE,
             Self::NoSecret { name, .. } => &format!("`corebox secret set {name}` stores it"),
             Self::NoData(_) => {
                 "create it on a member, or name its machine by `corebox data use` or `corebox data import`"
             }
-            Self::Rival(_) => "`corebox deploy --prune` destroys it first",
+            Self::Rival(_) => "`corebox deploy --prune` replaces it",
             Self::Switch(SwitchObstacle::LeftOut(_)) => {
                 "deploy the whole file with all its profiles; `corebox deploy --prune` destroys what has left it"
             }
@@ -124,6 +134,8 @@ impl Hint for StackError {
             Self::Store { .. }
             | Self::Secret { .. }
             | Self::Unsupported(_)
+            | Self::NoEarlierRelease(_)
+            | Self::LostText(_)
             | Self::File(_)
             | Self::Trial(_)
             | Self::Unplaced { .. } => return None,

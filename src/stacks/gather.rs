@@ -14,16 +14,28 @@ use crate::error::{Result, StackError};
 use crate::guards;
 use crate::images::{self, Images};
 use crate::isolation;
+use crate::members::Member;
 use crate::preflight::{Failure, Place, Preflight};
 use crate::progress::Report;
 use crate::secrets;
-use crate::state::ClusterState;
+use crate::state::{ClusterState, has_route_of};
+use fleet_api::wire::stack_api::History;
+use fleet_api::wire::stack_record::Origin;
 
 /// The user's files. Each is read once, so a change during a build does not reach half of a deploy.
 #[derive(Debug)]
 pub struct Sources<F> {
     files: F,
     read: RefCell<BTreeMap<String, Found>>,
+}
+
+/// Services outside of the file that a deploy may destroy.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Reach {
+    /// `true` for those of the stack that have left the file.
+    pub prunes: bool,
+    /// `true` for those of other stacks that have its routes.
+    pub takes_over: bool,
 }
 
 /// A stack and its cluster, before the images are known.
@@ -33,6 +45,7 @@ pub struct Survey {
     pub known: Known,
     pub stack: Stack,
     pub state: ClusterState,
+    history: History,
     /// `true` if services that have left the file are destroyed.
     prunes: bool,
     /// Time of `--pull`.
@@ -46,6 +59,11 @@ pub struct Facts {
     pub state: ClusterState,
     /// `true` if services that have left the file are destroyed.
     pub prunes: bool,
+    pub history: History,
+    /// Source of the files; `None` for a rollback.
+    pub origin: Option<Origin>,
+    /// Release to which a rollback returns.
+    pub returns_to: Option<u32>,
     pub(crate) images: Images,
     /// Names of the cluster's secrets; `None` without its store.
     pub(crate) secrets: Option<BTreeSet<String>>,
@@ -89,6 +107,27 @@ impl Cluster {
             ..ClusterState::default()
         })
     }
+
+    /// Returns the releases of a stack.
+    pub async fn history(&self, stack: &str) -> Result<History> {
+        let history = self.fleet.stack_history(stack).await;
+        let history = history.map_err(StackError::fleet(format!("Error with stack {stack}")))?;
+        history.ok_or(StackError::NoReleases)
+    }
+
+    /// Returns the services outside of a stack that have one of its routes.
+    async fn holders_of_routes(&self, stack: &Stack, state: &ClusterState) -> Result<Vec<Member>> {
+        let files = self.fleet.files().await;
+        let files = files.map_err(StackError::fleet("Error retrieving list of units"))?;
+        let mut files: BTreeMap<_, _> = files.into_iter().collect();
+
+        let others = self.services().await?.into_iter().filter_map(|service| {
+            let (name, file) = files.remove_entry(&service.name.parse().ok()?)?;
+            let is_other = state.members.iter().all(|own| own.name != name);
+            (is_other && service.current().is_some()).then_some(Member { name, service, file })
+        });
+        Ok(others.filter(|old| stack.services.iter().any(|new| has_route_of(new, old))).collect())
+    }
 }
 
 impl Survey {
@@ -96,10 +135,11 @@ impl Survey {
     pub async fn of(
         cluster: &Cluster,
         (sources, request): (&Sources<impl Files>, &Request),
-        prunes: bool,
+        Reach { prunes, takes_over }: Reach,
         report: &mut impl Report,
     ) -> Result<Self> {
         let stack = sources.translate(request, &Known::default())?;
+        let history = cluster.history(&stack.name).await?;
         cluster.remove_preflights(&stack.name).await?;
 
         let mut state = cluster.state(&stack.name).await?;
@@ -117,12 +157,15 @@ impl Survey {
         if state.switches(&stack) {
             isolation::check_switch(cluster, &stack, &state, prunes).await?;
         }
-        if let Some(name) = state.rivals(&stack).first().filter(|_| !prunes) {
-            return Err(StackError::Rival((*name).to_owned()));
+        if let Some(old) = state.rivals(&stack).next().filter(|_| !prunes) {
+            return Err(StackError::Rival(old.name.to_string()));
+        }
+        if takes_over {
+            state.taken = cluster.holders_of_routes(&stack, &state).await?;
         }
 
         find_directories(cluster, &stack, &mut state).await?;
-        Ok(Self { request, known, stack, state, prunes, pulled_at })
+        Ok(Self { request, known, stack, state, history, prunes, pulled_at })
     }
 
     /// Finds the images, but those with a `build` that has not been built.
@@ -132,7 +175,7 @@ impl Survey {
         sources: &Sources<impl Files>,
         report: &mut impl Report,
     ) -> Result<Facts> {
-        let Self { request, mut known, stack, state, prunes, pulled_at } = self;
+        let Self { request, mut known, stack, state, history, prunes, pulled_at } = self;
         let unbuilt = stack
             .services
             .iter()
@@ -150,7 +193,7 @@ impl Survey {
         }
         let stack = sources.translate(&request, &known)?;
         let secrets = cluster.vault.is_some().then_some(known.secrets);
-        Ok(Facts { stack, state, prunes, images, secrets })
+        Ok(Facts { stack, state, prunes, history, origin: None, returns_to: None, images, secrets })
     }
 }
 

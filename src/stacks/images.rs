@@ -21,6 +21,8 @@ use fleet_api::wire::{UnitName, built};
 
 /// Digits of a digest in `X-Pulled=`.
 const STAMP_DIGITS: usize = 12;
+/// Machines that are asked for an image which its registry does not give.
+const ASKED_MAX: usize = 32;
 
 /// Images of a stack's services, by their keys.
 #[derive(Debug, Default)]
@@ -77,6 +79,18 @@ fn pin_for(service: &compose::Service, mut pin: Pin) -> Pin {
 }
 
 impl Images {
+    /// Returns the images of an earlier release, by the keys of its services.
+    pub(crate) fn released(new: BTreeMap<String, Pin>) -> Self {
+        Self { new, ..Self::default() }
+    }
+
+    /// Returns the digests of a service's deployed and new images, if they differ.
+    pub(crate) fn change(&self, key: &str) -> Option<[&str; 2]> {
+        let [old, new] =
+            [&self.old, &self.new].map(|all| image::digest_of(&all.get(key)?.reference));
+        Some([old?, new?]).filter(|[old, new]| old != new)
+    }
+
     /// Returns `true` if the registry decides about a service's image.
     fn asks(&self, service: &compose::Service) -> bool {
         let is_wanted = self.pulled_at.is_some() || service.pull_policy == "always";
@@ -271,9 +285,26 @@ pub(crate) async fn pull(cluster: &Cluster, facts: &Facts, report: &mut impl Rep
 
     let outcomes = cluster.run(&jobs).await?;
     for (job, outcome) in jobs.iter().zip(outcomes) {
-        outcome.map_err(|why| not_pulled(job, why))?;
+        let Err(why) = outcome else { continue };
+        // A rollback does not wait for a registry that is down.
+        let is_enough = facts.returns_to.is_some() && job.place == Place::Any;
+        if !is_enough || !is_on_a_machine(cluster, state, job).await? {
+            return Err(not_pulled(job, why));
+        }
     }
     Ok(())
+}
+
+/// Returns `true` if the image that a job could not get is on one of the machines that are asked.
+async fn is_on_a_machine(
+    cluster: &Cluster,
+    state: &ClusterState,
+    job: &Preflight<'_>,
+) -> Result<bool> {
+    let words = ["get", &job.words[1], "never"];
+    let asked = state.machines.keys().take(ASKED_MAX);
+    let jobs = asked.map(|id| Preflight::new(job.service, Place::Machine(id.clone()), &words));
+    Ok(cluster.run(&jobs.collect::<Vec<_>>()).await?.iter().any(std::result::Result::is_ok))
 }
 
 fn announce(jobs: &[Preflight<'_>], report: &mut impl Report) {

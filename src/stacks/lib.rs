@@ -3,14 +3,18 @@
 //! ```text
 //!   compose: files ─▶ units           pure
 //!   gather:  Survey ─▶ Facts          reads the cluster, and runs preflight jobs; nothing that runs is changed
-//!   plan:    Facts ─▶ steps           pure
+//!   returns: a release ─▶ Facts       the same for a rollback
+//!   changes: Facts ─▶ lines, losses   what the owner is told, and asked
+//!   plan:    Facts ─▶ steps, commit   pure
 //!   apply:   steps ─▶ the cluster     also for a restore
 //! ```
-//! A deploy that is cut off after any step is completed by the same command.
+//! The commit of a release is one write, and fleet's engine does the rest. A deploy that is cut off before it has changed
+//! no service.
 //!
 //! **Not here:** questions, printing and `docker build` (`fleetctl`), and the rollout of each service (`fleet`).
 
 pub mod apply;
+pub mod changes;
 mod checks;
 pub mod cluster;
 pub mod compose;
@@ -23,5 +27,6 @@ pub mod members;
 pub mod plan;
 pub mod preflight;
 pub mod progress;
+pub mod returns;
 mod secrets;
 pub mod state;

@@ -2,14 +2,14 @@
 
 use crate::compose::{self, Secret, Stack};
 use crate::gather::Facts;
-use crate::images::Images;
 use crate::state::{ClusterState, options_of};
 use fleet_api::client::holdings::data_of;
-use fleet_api::wire::UnitName;
 use fleet_api::wire::api::Machine;
 use fleet_api::wire::backups::Policy;
 use fleet_api::wire::image::PinRequest;
 use fleet_api::wire::service_api::Deploy;
+use fleet_api::wire::stack_api::{Commit, CommittedService};
+use fleet_api::wire::{UnitFile, UnitName};
 
 /// One change of the cluster. Each can be repeated.
 #[derive(Debug)]
@@ -38,6 +38,12 @@ pub enum Step<'a> {
         data: &'a str,
         machine: &'a str,
     },
+    /// Stores the text of a unit for the commit.
+    StoreText {
+        stack: &'a str,
+        unit: &'a UnitName,
+        file: &'a UnitFile,
+    },
     /// Removes a service with its instances.
     Remove(&'a str),
     /// Begins the rollout of a version, or of the `smaller` one if the cluster refuses it.
@@ -46,13 +52,12 @@ pub enum Step<'a> {
         deploy: Deploy,
         smaller: Option<Deploy>,
     },
-    /// Waits for these services, also after one of them has failed.
-    Follow(Vec<&'a str>),
-    /// Begins to change the number of instances. With `if_they_fit`, a refusal is only a warning.
+    /// Waits for the rollout of a service.
+    Follow(&'a str),
+    /// Begins to change the number of instances. A refusal is only a warning.
     Scale {
         unit: &'a str,
         count: u32,
-        if_they_fit: bool,
     },
     /// Brings the image of each service that can move to a machine without an instance, for a failover.
     SupplySpares(&'a Facts),
@@ -60,56 +65,69 @@ pub enum Step<'a> {
     RemoveUnusedSecrets(&'a str),
 }
 
-/// Returns the steps of a deploy. Unless it `waits`, it ends once the rollouts have begun.
-pub fn plan(facts: &Facts, waits: bool) -> Vec<Step<'_>> {
+/// Returns the steps before the commit.
+pub fn preparation(facts: &Facts) -> Vec<Step<'_>> {
     let Facts { stack, state, images, .. } = facts;
     let mut steps = Vec::new();
+    for service in facts.changed() {
+        let files = [&service.file].into_iter().chain(&service.fallback);
+        steps.extend(files.map(|file| Step::StoreText {
+            stack: &stack.name,
+            unit: &service.unit,
+            file,
+        }));
+    }
     if let Some(known) = &facts.secrets {
-        steps.push(Step::SetPolicy { stack: &stack.name, policy: stack.backup.as_ref() });
         let all = stack.services.iter().flat_map(|service| &service.secrets);
         let new = all.filter(|(name, _)| !known.contains(*name));
-        steps.extend(new.map(|(name, value)| Step::SetSecret { name, value: value.clone() }));
+        // A text is refused without its secrets.
+        steps.splice(..0, new.map(|(name, value)| Step::SetSecret { name, value: value.clone() }));
+        let policy = Step::SetPolicy { stack: &stack.name, policy: stack.backup.as_ref() };
+        steps.extend(facts.returns_to.is_none().then_some(policy));
     }
-    steps.extend(records(stack, images, state));
-    steps.extend(homes(stack, state));
 
-    let removed = if state.switches(stack) {
-        steps.extend(switch(facts, waits));
-        state.members.iter().map(|member| member.name.as_str()).collect()
-    } else {
-        let rivals = state.rivals(stack);
-        steps.extend(rivals.iter().copied().map(Step::Remove));
-        steps.extend(rollouts(stack, state, waits));
-        rivals
+    let records = images.records(stack, state).into_iter();
+    steps.extend(records.map(|(unit, request)| Step::RecordImage { unit: unit.clone(), request }));
+    steps.extend(homes(stack, state));
+    steps
+}
+
+/// Returns the request that commits the release.
+pub fn commit(facts: &Facts) -> Commit {
+    let Facts { stack, state, .. } = facts;
+    let scales = if state.switches(stack) { state.scales(stack) } else { Vec::new() };
+    let committed = |service: &compose::Service| {
+        let unit = service.unit.to_string();
+        let given = service.variables.iter().filter(|(_, has_value)| **has_value);
+        CommittedService {
+            hash: service.file.hash(),
+            fallback: service
+                .fallback
+                .as_ref()
+                .filter(|_| state.is_changed(service))
+                .map(UnitFile::hash),
+            instances: scales.iter().find(|(name, _)| *name == unit).map(|(_, count)| *count),
+            variables: given.map(|(name, _)| name.clone()).collect(),
+            unit,
+        }
     };
 
-    steps.extend(waits.then_some(Step::SupplySpares(facts)));
-    let departed = state.departed(stack).map(|member| member.name.as_str());
-    steps.extend(departed.filter(|name| facts.prunes && !removed.contains(name)).map(Step::Remove));
-    steps.extend(facts.secrets.as_ref().map(|_| Step::RemoveUnusedSecrets(&stack.name)));
-    steps
-}
-
-/// Removes all services, and deploys them as new ones. So no rollback returns to a version that reaches nothing.
-fn switch(Facts { stack, state, images, .. }: &Facts, waits: bool) -> Vec<Step<'_>> {
-    let mut steps: Vec<_> =
-        state.members.iter().map(|old| Step::Remove(old.name.as_str())).collect();
-    let emptied = ClusterState { machines: state.machines.clone(), ..ClusterState::default() };
-    steps.extend(records(stack, images, &emptied));
-
-    // A service can be scaled only after its deploy.
-    let scales = state.scales(stack);
-    steps.extend(rollouts(stack, &emptied, waits || !scales.is_empty()));
-    for (unit, count) in scales {
-        steps.push(Step::Scale { unit, count, if_they_fit: false });
-        steps.extend(waits.then(|| Step::Follow(vec![unit])));
+    let [removed_first, removed_last] = state.removals(stack, facts.prunes);
+    Commit {
+        after: facts.history.last_number(),
+        origin: facts.origin.clone(),
+        returns_to: facts.returns_to,
+        removed_first,
+        services: facts.submitted().map(committed).collect(),
+        removed_last,
+        shared: stack.services.iter().flat_map(|service| &service.shared).cloned().collect(),
     }
-    steps
 }
 
-fn records(stack: &Stack, images: &Images, state: &ClusterState) -> Vec<Step<'static>> {
-    let all = images.records(stack, state).into_iter();
-    all.map(|(unit, request)| Step::RecordImage { unit: unit.clone(), request }).collect()
+/// Returns the steps after a release has succeeded. Any later deploy takes them too.
+pub fn follow_up(facts: &Facts) -> Vec<Step<'_>> {
+    let secrets = facts.secrets.as_ref().map(|_| Step::RemoveUnusedSecrets(&facts.stack.name));
+    [Step::SupplySpares(facts)].into_iter().chain(secrets).collect()
 }
 
 /// Gives a machine to an empty external volume, to a required directory, and to data that takes over the files of a
@@ -130,19 +148,23 @@ fn homes<'a>(stack: &'a Stack, state: &'a ClusterState) -> Vec<Step<'a>> {
     steps
 }
 
-fn rollouts<'a>(stack: &'a Stack, state: &ClusterState, waits: bool) -> Vec<Step<'a>> {
-    let submitted = || stack.services.iter().filter(|service| !state.is_off(service));
-    let begin = |service: &'a compose::Service| {
-        let fallback = service.fallback.as_ref().map_or_default(|file| file.options().to_vec());
-        let deploy = Deploy { fallback, ..Deploy::of(&service.file) };
-        Step::Deploy { unit: service.unit.as_str(), deploy, smaller: None }
-    };
-
-    let follow = Step::Follow(submitted().map(|service| service.unit.as_str()).collect());
-    submitted().map(begin).chain(waits.then_some(follow)).collect()
-}
-
 impl Facts {
+    /// Returns the services that the release names.
+    pub fn submitted(&self) -> impl Iterator<Item = &compose::Service> {
+        let switches = self.state.switches(&self.stack);
+        self.stack.services.iter().filter(move |service| switches || !self.state.is_off(service))
+    }
+
+    /// Returns `true` if the release that is under way is this very one, as after Ctrl-C.
+    pub fn is_under_way(&self) -> bool {
+        let record = &self.history.record;
+        let deployed = record.rollout.iter().flat_map(|rollout| &rollout.steps.deployed);
+        let own = self.submitted().map(|service| (service.unit.as_str(), service.file.hash()));
+
+        record.next().is_some_and(|next| next.failure.is_empty())
+            && deployed.map(|target| (&*target.unit, target.hash)).eq(own)
+    }
+
     /// Returns the services that are new, or get another version.
     pub fn changed(&self) -> impl Iterator<Item = &compose::Service> {
         self.stack.services.iter().filter(|service| self.state.is_changed(service))

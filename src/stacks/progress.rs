@@ -18,10 +18,7 @@ pub enum Progress<'a> {
     Removing(&'a str),
     Removed(&'a str),
     /// The rollout of a new version has begun.
-    Deploying {
-        unit: &'a str,
-        version: u32,
-    },
+    Deploying(&'a str),
 }
 
 /// Fact that does not stop a deploy.

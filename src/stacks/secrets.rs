@@ -8,8 +8,9 @@ use crate::error::{Result, StackError};
 use crate::progress::{Report, Warning};
 use fleet_api::wire::Requirements;
 use fleet_api::wire::api::Unit;
+use rpc::document;
 use rpc::trust_http::TrustError;
-use rpc::wire::trust::COMPOSE_SALT;
+use rpc::wire::trust::{COMPOSE_SALT, SECRETS};
 
 /// Tells the translation which secrets the cluster has.
 pub(crate) async fn read(
@@ -67,12 +68,34 @@ pub(crate) fn check(stack: &Stack, known: &BTreeSet<String>) -> Result<()> {
 }
 
 impl Cluster {
-    /// Removes the secrets of a stack that no unit and no version names.
+    /// Returns the value of a secret; `None` if the cluster has no such secret, or none at all.
+    pub(crate) async fn secret(&self, name: &str) -> Result<Option<Vec<u8>>> {
+        let (Some(vault), what) = (&self.vault, "Error reading secrets") else { return Ok(None) };
+        let stored = document::read(&*vault.keys, &format!("{SECRETS}/{name}")).await;
+        if stored.map_err(StackError::store(what))?.is_none() {
+            return Ok(None);
+        }
+        vault
+            .trust
+            .secret(name)
+            .await
+            .map(Some)
+            .map_err(|source| StackError::Secret { what, source })
+    }
+
+    /// Removes the secrets of a stack that no unit, no version and no release names.
     pub async fn remove_unused_secrets(&self, stack: &str) -> Result<()> {
         let Some(vault) = &self.vault else { return Ok(()) };
         let what = "Error removing old secrets";
         let mut unused = vault.names().await.map_err(StackError::store(what))?;
         unused.retain(|name| compose::is_secret_of(stack, name));
+
+        let history = self.fleet.stack_history(stack).await;
+        let history = history.map_err(StackError::fleet(what))?.unwrap_or_default();
+        unused.retain(|name| !history.has_secret(name));
+        if unused.is_empty() {
+            return Ok(());
+        }
 
         let of_units: Vec<_> = self.units().await?.iter().flat_map(Unit::secrets).collect();
         let services = self.services().await?;

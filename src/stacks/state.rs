@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::compose::{self, Stack};
 use crate::members::Member;
 use crate::preflight::Place;
+use base::route::Route;
 use fleet_api::wire::api::Machine;
 use fleet_api::wire::data::{self, CopyState, Data};
 use fleet_api::wire::image::{self, Pin};
@@ -13,6 +14,7 @@ use fleet_api::wire::registry::DRAIN;
 use fleet_api::wire::service::{SECTION, all_data};
 use fleet_api::wire::service_api::{Instance, Service, Trial};
 use fleet_api::wire::stack::CONTAINER;
+use fleet_api::wire::unit_file::FLEET_SECTION;
 use fleet_api::wire::{ServiceOptions, UnitFile, UnitName};
 use rpc::wire::machines::label;
 
@@ -21,6 +23,8 @@ use rpc::wire::machines::label;
 pub struct ClusterState {
     /// Services of the stack, each before those that it needs.
     pub members: Vec<Member>,
+    /// Services of other stacks whose routes it takes over.
+    pub(crate) taken: Vec<Member>,
     /// All data, by name.
     pub(crate) data: BTreeMap<String, Data>,
     /// Machines by id.
@@ -41,6 +45,23 @@ pub fn options_of(unit: &str, file: &UnitFile) -> ServiceOptions {
 /// Returns the name of a machine for people, also of one that is away.
 pub fn place(id: &str, machines: &BTreeMap<String, Machine>) -> String {
     label(id, machines.get(id).map_or("away", |machine| &machine.primary_ip))
+}
+
+/// Returns `true` if two units have a value of a key of `[X-Service]` in common.
+fn shares(one: &UnitFile, other: &UnitFile, key: &str) -> bool {
+    one.values(SECTION, key).any(|value| other.values(SECTION, key).any(|own| own == value))
+}
+
+fn is_fenced(file: &UnitFile) -> bool {
+    file.values(FLEET_SECTION, "Fence").next().is_some()
+}
+
+/// Returns `true` if the cluster would not let two services have their routes side by side.
+pub(crate) fn has_route_of(new: &compose::Service, old: &Member) -> bool {
+    let [new, old] = [(&new.unit, &new.file), (&old.name, &old.file)]
+        .map(|(unit, file)| options_of(unit.as_str(), file).frontend);
+    let routes = Route::parse(&new.route).ok().zip(Route::parse(&old.route).ok());
+    new.priority == old.priority && routes.is_some_and(|(new, old)| new.clashes(&old))
 }
 
 fn data_of_new(service: &compose::Service) -> BTreeSet<String> {
@@ -151,39 +172,74 @@ impl ClusterState {
         kept.map(|member| &member.file).chain(stack.services.iter().map(|new| &new.file)).collect()
     }
 
-    /// Returns the names of those whose place a new service takes, as after a change of its name.
-    pub(crate) fn rivals(&self, stack: &Stack) -> Vec<&str> {
-        let is_rival = |old: &UnitFile, new: &compose::Service| {
-            let shares = |key| {
-                old.values(SECTION, key)
-                    .any(|it| new.file.values(SECTION, key).any(|own| own == it))
-            };
-            ["Names", "Route", "Publish"].into_iter().any(shares)
-                || (shares("Data") && self.member(new).is_none())
+    /// Returns those whose place a new service takes, as after a change of its name.
+    pub(crate) fn rivals<'a>(&'a self, stack: &'a Stack) -> impl Iterator<Item = &'a Member> {
+        let running = self.departed(stack).filter(|old| old.service.current().is_some());
+        running.filter(|old| stack.services.iter().any(|new| self.succeeds(new, old)))
+    }
+
+    /// Returns `true` if a service takes the place of one with another name.
+    fn succeeds(&self, new: &compose::Service, old: &Member) -> bool {
+        ["Names", "Route", "Publish"].into_iter().any(|key| shares(&old.file, &new.file, key))
+            || (shares(&old.file, &new.file, "Data") && self.member(new).is_none())
+    }
+
+    /// Returns the deployed service that a new version follows, also under another name or in another stack.
+    pub(crate) fn predecessor<'a>(
+        &'a self,
+        stack: &'a Stack,
+        new: &compose::Service,
+    ) -> Option<&'a Member> {
+        let own = self.member(new).filter(|own| own.service.current().is_some());
+        let renamed = || self.rivals(stack).find(|old| self.succeeds(new, old));
+        own.or_else(renamed).or_else(|| self.taken.iter().find(|old| has_route_of(new, old)))
+    }
+
+    /// Returns the names of the services that a release removes: before the new ones start, and once those are healthy.
+    pub fn removals(&self, stack: &Stack, prunes: bool) -> [Vec<String>; 2] {
+        let cannot_overlap = |old: &Member| {
+            let before = options_of(old.name.as_str(), &old.file);
+            let mut successors = stack.services.iter().filter(|new| self.succeeds(new, old));
+            successors.any(|new| {
+                let after = options_of(new.unit.as_str(), &new.file);
+                let is_alone = before.stops_first || after.stops_first || is_fenced(&old.file);
+                is_alone
+                    || shares(&old.file, &new.file, "Data")
+                    || before
+                        .machine_ports()
+                        .any(|port| after.machine_ports().any(|own| own == port))
+            })
         };
-        let departed = self.departed(stack);
-        let rivals =
-            departed.filter(|old| stack.services.iter().any(|new| is_rival(&old.file, new)));
-        rivals.map(|member| member.name.as_str()).collect()
+
+        // No rollback of one service returns to a version that reaches nothing.
+        let (first, last): (Vec<_>, Vec<_>) = if self.switches(stack) {
+            (self.members.iter().collect(), Vec::new())
+        } else {
+            self.departed(stack).filter(|_| prunes).partition(|old| cannot_overlap(old))
+        };
+        let last = last.into_iter().chain(&self.taken).collect();
+        [first, last].map(|all| all.into_iter().map(|old| old.service.name.clone()).collect())
     }
 
     /// Returns the request that checks a deploy. It leaves out the copied files, which no refusal depends on.
-    pub(crate) fn trial(&self, stack: &Stack) -> Trial {
-        if self.switches(stack) {
-            let destroyed = self.members.iter().map(|member| member.service.name.clone()).collect();
-            return Trial { destroyed, ..Self::default().trial(stack) };
-        }
-
-        let submitted = stack.services.iter().filter(|service| !self.is_off(service));
-        let (changed, kept): (Vec<_>, Vec<_>) = submitted.partition(|it| self.is_changed(it));
+    pub(crate) fn trial(&self, stack: &Stack, prunes: bool) -> Trial {
+        let switches = self.switches(stack);
+        let submitted = stack.services.iter().filter(|service| switches || !self.is_off(service));
+        let (changed, kept): (Vec<_>, Vec<_>) =
+            submitted.partition(|service| switches || self.is_changed(service));
         let lines = |service: &compose::Service| {
             service.file.without("Service", "StandardInputData").options().to_vec()
         };
+
+        let [destroyed, replaced] = self.removals(stack, prunes);
         Trial {
-            destroyed: self.rivals(stack).into_iter().map(str::to_owned).collect(),
+            stack: Some(stack.name.clone()),
+            destroyed,
             kept: kept.iter().map(|service| service.unit.to_string()).collect(),
             deployed: changed.iter().map(|it| (it.unit.to_string(), lines(it))).collect(),
-            homes: BTreeMap::new(),
+            replaced,
+            shared: Some(stack.services.iter().flat_map(|it| &it.shared).cloned().collect()),
+            ..Trial::default()
         }
     }
 
@@ -235,7 +291,8 @@ impl ClusterState {
         let all_new: BTreeSet<_> = stack.services.iter().flat_map(data_of_new).collect();
         let changed = stack.services.iter().filter(|service| !self.is_off(service));
         let changed = changed.filter_map(|new| Some((self.member(new)?, data_of_new(new))));
-        let destroyed = self.departed(stack).filter(|_| prunes).map(|old| (old, all_new.clone()));
+        let destroyed = self.departed(stack).filter(|_| prunes).chain(&self.taken);
+        let destroyed = destroyed.map(|old| (old, all_new.clone()));
 
         let mut users = BTreeMap::<_, Vec<_>>::new();
         for (Member { service, file, .. }, kept) in changed.chain(destroyed) {
@@ -250,26 +307,27 @@ impl ClusterState {
         users.iter().filter_map(sentence).collect()
     }
 
-    /// Returns a line for each service that a deploy concerns.
-    pub fn service_lines(&self, stack: &Stack, prunes: bool) -> Vec<String> {
-        let line = |service: &compose::Service| {
-            let is_job = service.file.values(SECTION, "Job").next().is_some();
-            let fate = match self.file(service) {
-                _ if !self.is_changed(service) || self.is_off(service) => "stays as it is",
-                _ if service.file.values(SECTION, "Schedule").next().is_some() => {
-                    "runs at its times"
-                }
-                _ if is_job => "runs once",
-                None => "is new",
-                Some(_) if self.has_essence(service) => "changes its number of instances",
-                Some(_) => "restarts",
-            };
-            format!("{} {fate}", service.unit)
-        };
+    /// Returns the words for what a deploy does to a service.
+    pub fn fate(&self, service: &compose::Service) -> &'static str {
+        let has = |key| service.file.values(SECTION, key).next().is_some();
+        match self.file(service) {
+            _ if !self.is_changed(service) || self.is_off(service) => "stays as it is",
+            _ if has("Schedule") => "runs at its times",
+            _ if has("Job") => "runs once",
+            None => "is new",
+            Some(_) if self.has_essence(service) => "changes its number of instances",
+            Some(_) => "restarts",
+        }
+    }
 
+    /// Returns a line for each service that is not in the file, and that a deploy concerns.
+    pub fn departure_lines(&self, stack: &Stack, prunes: bool) -> Vec<String> {
         let fate = if prunes { "is destroyed" } else { "is not in the file, and stays" };
-        let departed = self.departed(stack).map(|old| format!("{} {fate}", old.service.name));
-        stack.services.iter().map(line).chain(departed).collect()
+        let departed = self.departed(stack).map(|old| format!("{} {fate}", old.name));
+        let taken = self.taken.iter().map(|old| {
+            format!("{} is destroyed once the service that takes its route is healthy", old.name)
+        });
+        departed.chain(taken).collect()
     }
 
     /// Returns a line for each data of a stack, with `true` if the stack has had it before.

@@ -391,6 +391,7 @@ async fn ask_fleet() -> Result<Inventory, String> {
     let asked = async {
         Ok::<_, FleetError>(Inventory {
             services: client.services().await?.unwrap_or_default(),
+            stacks: client.stacks().await?.unwrap_or_default(),
             units: client.units().await?,
             states: client.states(StateFilter::All).await?,
             data: client.data().await?.unwrap_or_default(),

@@ -78,9 +78,10 @@ impl Promise {
             Self::Clocks => ("clocks", "The state of each clock is known"),
             Self::Store => ("store", "The store has all its members, and takes writes"),
             Self::Machines => ("machines", "No machine is lost, and all daemons run"),
-            Self::Services => {
-                ("services", "Each unit runs, none keeps failing, and no job's last run has failed")
-            }
+            Self::Services => (
+                "services",
+                "Each unit runs, none keeps failing, no job's last run has failed, and each stack is whole",
+            ),
             Self::Network => ("network", "Containers reach those of the other machines"),
             Self::Isolation => {
                 ("isolation", "No isolated container reaches what is closed to external clients")

@@ -1,4 +1,4 @@
-//! The promise `services`: the deployed services, the plain units, and the data that they need. Pure.
+//! The promise `services`: the stacks, the deployed services, the plain units, and the data that they need. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,6 +32,10 @@ pub(crate) fn row(inventory: &Inventory, names: &Names, seen_at: Timestamp) -> R
     let of_data: BTreeSet<_> = of_data.collect();
     for problem in &of_data {
         row.problem(*problem, "corebox data list --all");
+    }
+
+    for problem in inventory.stacks.iter().flat_map(|stack| &stack.problems) {
+        row.problem(&problem.text, &problem.command);
     }
 
     // Lost machines, by the units that wait for their data.

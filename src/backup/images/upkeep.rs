@@ -85,15 +85,18 @@ fn report(problem: Option<&str>) {
     };
 }
 
-/// Returns the images of all kept versions.
+/// Returns the images of all kept versions and releases.
 async fn deployed(fleet: &FleetClient) -> Result<BTreeSet<String>> {
     let Some(services) = fleet.services().await? else {
         return refused("fleetd knows no services");
     };
+    let stacks = fleet.stacks().await?.unwrap_or_default().into_iter();
+
     let names = services
         .iter()
         .flat_map(|it| it.images.values().map(|pin| &pin.reference).chain([&it.image]));
-    Ok(names.filter_map(|name| built::digest_in(name)).map(str::to_owned).collect())
+    let of_versions = names.filter_map(|name| built::digest_in(name)).map(str::to_owned);
+    Ok(of_versions.chain(stacks.flat_map(|stack| stack.built)).collect())
 }
 
 /// Returns a sentence for each image that stays incomplete.

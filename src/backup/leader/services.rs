@@ -13,9 +13,10 @@ use fleet_api::client::FleetError;
 use fleet_api::client::holdings::{data_of, stack_of};
 use fleet_api::wire::image::{PinRequest, essence};
 use fleet_api::wire::service::SECTION;
-use fleet_api::wire::service_api::{Deploy, Phase, Service, Trial};
+use fleet_api::wire::service_api::{Deploy, Phase, Trial};
 use fleet_api::wire::stack::is_helper;
-use fleet_api::wire::{Requirements, UnitFile, UnitName, UnitOption, lock};
+use fleet_api::wire::stack_record::StackRecord;
+use fleet_api::wire::{Key, RegistryPaths, Requirements, UnitFile, UnitName, UnitOption, lock};
 use rpc::wire::prefixes::FLEET;
 use rpc::wire::trust::{COMPOSE_SALT, SECRETS};
 use stacks::apply::{Observer, apply};
@@ -43,7 +44,15 @@ async fn deployed(work: &Work<'_>) -> Result<Vec<Member>> {
 pub(super) async fn is_deploying(work: &Work<'_>) -> Result<bool> {
     let lock = format!("{FLEET}/locks/{}", lock::of_stack(work.stack));
     Ok(rpc::document::read(&*work.store.keys, &lock).await?.is_some()
+        || release_under_way(work).await?.is_some()
         || deployed(work).await?.iter().any(|it| it.service.phase == Phase::Deploying))
+}
+
+/// Returns the number of the release that the engine rolls out. Its command may have ended, and freed the stack's lock.
+pub(super) async fn release_under_way(work: &Work<'_>) -> Result<Option<u32>> {
+    let path = RegistryPaths::default().path(&Key::Stack(work.stack.to_owned()));
+    let record = rpc::document::parsed::<StackRecord>(&*work.store.keys, &path).await?;
+    Ok(record.and_then(|record| Some(record.next()?.number)))
 }
 
 /// Returns `true` if the stack is isolated, and these services are from before that.
@@ -194,8 +203,8 @@ pub(super) async fn deploy(work: &Work<'_>, manifest: &Manifest) -> Result<()> {
         }
     }
     for SavedService { name: unit, instances, .. } in &manifest.services {
-        steps.push(Step::Follow(vec![unit]));
-        steps.extend(instances.map(|count| Step::Scale { unit, count, if_they_fit: true }));
+        steps.push(Step::Follow(unit));
+        steps.extend(instances.map(|count| Step::Scale { unit, count }));
     }
     apply(&cluster(work), &steps, &mut Restorer(work)).await
 }
@@ -212,7 +221,7 @@ impl Report for Restorer<'_> {
     fn progress(&mut self, progress: Progress<'_>) {
         match progress {
             Progress::Removing(unit) => self.0.step(format!("Stopping {unit}")),
-            Progress::Deploying { unit, .. } => self.0.step(format!("Starting {unit}")),
+            Progress::Deploying(unit) => self.0.step(format!("Starting {unit}")),
             Progress::Getting(_) | Progress::Removed(_) => {}
         }
     }
@@ -225,9 +234,9 @@ impl Report for Restorer<'_> {
 impl Observer for Restorer<'_> {
     type Error = BackupError;
 
-    async fn follow(&mut self, Service { name, .. }: Service) -> Result<()> {
+    async fn follow(&mut self, name: &str) -> Result<()> {
         self.0.step(format!("Waiting for {name}"));
-        settle(self.0, &name).await
+        settle(self.0, name).await
     }
 
     fn fail(&mut self, error: StackError) -> BackupError {

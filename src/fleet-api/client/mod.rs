@@ -23,7 +23,7 @@ use crate::wire::api::{
     AFTER, ErrorBody, Machine, MachineConditions, MachinePage, MetadataPatch, PREFIX, PatchValue,
     Placement, READING, REPORTS, Rebalance, StatePage, Unit, UnitPage, UnitState,
 };
-use crate::wire::service_api::{AUTHOR, DEPLOY_TIME, Deploy, Service, ServiceChange};
+use crate::wire::service_api::{AUTHOR, Deploy, Service, ServiceChange};
 use base::exit::Hint;
 use base::http::client::{HttpClient, HttpError, Request, Response};
 use base::url::Url;
@@ -138,21 +138,12 @@ pub struct FleetClient {
     is_patient: bool,
     /// Author of deploys and other changes of services.
     author: String,
-    /// Unix time of the versions that it deploys; `None` lets the daemon choose.
-    pub deploy_time: Option<u64>,
 }
 
 impl FleetClient {
     /// Creates a client with a timeout for each request.
     pub const fn new(http: HttpClient, endpoint: Url, deadline: Duration) -> Self {
-        Self {
-            http,
-            endpoint,
-            deadline,
-            is_patient: false,
-            author: String::new(),
-            deploy_time: None,
-        }
+        Self { http, endpoint, deadline, is_patient: false, author: String::new() }
     }
 
     /// Names the author of changes of services, for the events.
@@ -260,7 +251,8 @@ impl FleetClient {
 
     /// Begins to deploy a file. `None` if the daemon has no such route.
     pub async fn deploy(&self, name: &str, deploy: &Deploy) -> Result<Option<Service>, FleetError> {
-        let answer = found(self.send(http::Method::PUT, &self.signed_path(name), deploy).await)?;
+        let answer =
+            found(self.send(http::Method::PUT, &self.signed("services", name), deploy).await)?;
         answer.map(|answer| self.parse(&answer)).transpose()
     }
 
@@ -274,17 +266,15 @@ impl FleetClient {
         let is_patient = self.is_patient && matches!(change, ServiceChange::Scale(_));
         let client = Self { is_patient, ..self.clone() };
         let answer =
-            found(client.send(http::Method::POST, &self.signed_path(name), &change).await)?;
+            found(client.send(http::Method::POST, &self.signed("services", name), &change).await)?;
         answer.map(|answer| self.parse(&answer)).transpose()
     }
 
-    /// Returns the path of a service with the author, if there is one.
-    fn signed_path(&self, name: &str) -> String {
-        let author =
-            (!self.author.is_empty()).then(|| format!("{AUTHOR}={}", encoded(&self.author)));
-        let time = self.deploy_time.map(|time| format!("{DEPLOY_TIME}={time}"));
-        let query = author.into_iter().chain(time).collect::<Vec<_>>().join("&");
-        format!("/services/{}{}{query}", encoded(name), if query.is_empty() { "" } else { "?" })
+    /// Returns the path of a service or a stack with the author, if there is one.
+    fn signed(&self, kind: &str, name: &str) -> String {
+        let author = Some(&self.author).filter(|author| !author.is_empty());
+        let query = author.map_or_default(|author| format!("?{AUTHOR}={}", encoded(author)));
+        format!("/{kind}/{}{query}", encoded(name))
     }
 
     async fn send(

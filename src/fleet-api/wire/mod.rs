@@ -7,7 +7,7 @@
 //!      └─▶ api: JSON for `fleetctl` and other HTTP clients
 //! ```
 //! These formats are compatible with fleet 1.0.0. `built`, `copies`, `data`, `events`, `guards`, `image`, `isolation`, `lock`,
-//! `login`, `logs`, `run_line`, `stack`, `vitals`, `words` and the three about services are CoreBox's own.
+//! `login`, `logs`, `run_line`, `vitals`, `words` and those about services and stacks are CoreBox's own.
 //!
 //! **Not here:** decisions and I/O; the crate `fleet` has them.
 
@@ -33,6 +33,8 @@ pub mod service;
 pub mod service_api;
 pub mod service_record;
 pub mod stack;
+pub mod stack_api;
+pub mod stack_record;
 pub mod unit_file;
 pub mod vitals;
 pub mod words;

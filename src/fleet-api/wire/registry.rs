@@ -18,6 +18,7 @@
 //!  machines/<id>/absent       mark of a machine that has vanished and left metadata
 //!  data/<key>                 machine that has the files of a `Data=`
 //!  newest/<key>               mark of their newest copy
+//!  stacks/<name>              releases of a stack; `_stacks/<name>/…` has their units
 //!  _feeds/<id>                units of one machine, in a large cluster
 //!  _grants/<id>               units of a worker, by which the store knows its rights
 //!  _routes/<service>          route of a deployed service, for load balancers
@@ -137,6 +138,8 @@ pub enum Key {
     },
     /// `job/<unit>/service`: a [`ServiceRecord`](crate::wire::service_record::ServiceRecord).
     Service(String),
+    /// `stacks/<name>`: a [`StackRecord`](crate::wire::stack_record::StackRecord).
+    Stack(String),
     /// `job/<unit>/version-<hash>`: a [`UnitObject`].
     Version {
         /// Name of the template or global unit.
@@ -191,6 +194,7 @@ impl RegistryPaths {
             Key::Lock(key) => format!("{prefix}/locks/{key}"),
             Key::Image { unit, essence } => format!("{prefix}/job/{unit}/image-{essence}"),
             Key::Service(unit) => format!("{prefix}/job/{unit}/service"),
+            Key::Stack(name) => format!("{prefix}/stacks/{name}"),
             Key::Version { unit, hash } => format!("{prefix}/job/{unit}/version-{hash}"),
             Key::EngineLeader => format!("{prefix}/lease/engine-leader"),
             Key::EngineVersion => format!("{prefix}/engine/version"),
@@ -242,6 +246,11 @@ impl RegistryPaths {
         format!("{}/_names", self.prefix)
     }
 
+    /// Returns the directory with the units of a stack's releases. Watchers of the registry do not see it.
+    pub fn archive(&self, stack: &str) -> String {
+        format!("{}/_stacks/{stack}", self.prefix)
+    }
+
     /// Returns the directory of the events. Watchers of the registry do not see it.
     pub fn events(&self) -> String {
         format!("{}/_events", self.prefix)
@@ -281,6 +290,7 @@ impl RegistryPaths {
             ["data", key, "", "", ""] if !key.is_empty() => Key::Data(data::name_of(key)),
             ["newest", key, "", "", ""] if !key.is_empty() => Key::Newest(data::name_of(key)),
             ["locks", key, "", "", ""] if !key.is_empty() => Key::Lock(owned(key)),
+            ["stacks", name, "", "", ""] if !name.is_empty() => Key::Stack(owned(name)),
             ["unit", hash, "", "", ""] => Key::Unit(hash.parse().ok()?),
             ["state", unit, "", "", ""] if !unit.is_empty() => Key::LegacyState(owned(unit)),
             ["states", unit, machine, "", ""] if !machine.is_empty() => {
@@ -384,6 +394,9 @@ pub struct Features {
     /// `true` if it and its balancer know `HTTPS=`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub https: bool,
+    /// `true` if as the leader it carries out the releases of stacks.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub releases: bool,
 }
 
 /// Value of `rooms/<id>`.

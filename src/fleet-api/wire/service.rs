@@ -13,7 +13,7 @@ use crate::wire::names::UnitName;
 use crate::wire::registry::Resources;
 use crate::wire::requirements::Requirements;
 use crate::wire::schedule::Schedule;
-use crate::wire::stack::STACK_KEY;
+use crate::wire::stack::{STACK_KEY, STOP_FIRST_KEY};
 use crate::wire::unit_file::UnitFile;
 use base::go_duration;
 use base::route::{Route, options};
@@ -147,6 +147,8 @@ pub struct ServiceOptions {
     pub start_grace: Duration,
     /// `true` if the instances replicate among themselves. They are listed while they run, and stop one at a time.
     pub has_peers: bool,
+    /// `true` if an instance never runs beside its successor.
+    pub stops_first: bool,
     pub membership: Membership,
     /// `true` if the section has a key that older daemons refuse.
     pub needs_stacks: bool,
@@ -177,6 +179,7 @@ impl Default for ServiceOptions {
             failures: 1,
             start_grace: Duration::ZERO,
             has_peers: false,
+            stops_first: false,
             membership: Membership::default(),
             needs_stacks: false,
         }
@@ -233,6 +236,8 @@ impl ServiceOptions {
         check_isolation(&options.membership, file)?;
         let is_stranger = file.values("Unit", STRANGER_KEY).last().and_then(flag);
         options.membership.is_stranger = is_stranger == Some(true);
+        options.stops_first =
+            file.values("Unit", STOP_FIRST_KEY).last().and_then(flag) == Some(true);
         let incomplete = |why: &str| Err(BadOption::Route("Route".to_owned(), why.to_owned()));
         if options.is_routed() && options.port.is_none() {
             return incomplete("it needs a `Port`");
@@ -369,7 +374,7 @@ impl ServiceOptions {
 
     /// Returns `true` if a new version takes the place of an instance, after that has stopped.
     pub fn is_replaced_in_place(&self) -> bool {
-        self.stays() || self.has_peers || !self.published.is_empty()
+        self.stays() || self.has_peers || self.stops_first || !self.published.is_empty()
     }
 
     /// Returns the time in which an instance can replace another one. systemd gives a stop 90 s.

@@ -18,7 +18,7 @@ use crate::wire::unit_file::{UnitFile, UnitOption};
 
 /// Query parameter of a deploy or a change: its author, for the events.
 pub const AUTHOR: &str = "by";
-/// Query parameter of a deploy: the Unix time of its version. The services of one command have the same.
+/// Query parameter of a deploy: the Unix time of its version. A client of 0.3.0 gives the services of a stack the same.
 pub const DEPLOY_TIME: &str = "at";
 
 /// Request to deploy a unit file.
@@ -56,6 +56,18 @@ pub struct Trial {
     /// Machines that get some data first, by its name. Its units must fit there.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub homes: BTreeMap<String, String>,
+    /// Stack that gets a release with these changes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stack: Option<String>,
+    /// Services that are destroyed last. The deployed ones may take their names and routes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replaced: Vec<String>,
+    /// Data that other stacks may write to as well. Without this, any is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shared: Option<BTreeSet<String>>,
+    /// `true` for a rollback.
+    #[serde(default, rename = "goesBack", skip_serializing_if = "std::ops::Not::not")]
+    pub goes_back: bool,
 }
 
 /// Request to change a service.

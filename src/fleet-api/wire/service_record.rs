@@ -132,6 +132,11 @@ impl ServiceRecord {
         self.version(self.rollout.as_ref()?.version)
     }
 
+    /// The same, unless the machines of a global unit are returning from it.
+    pub fn wanted_next(&self) -> Option<&Version> {
+        self.version(self.rollout.as_ref().filter(|rollout| !rollout.is_returning)?.version)
+    }
+
     /// Returns `true` while a deploy waits for those of other services.
     pub fn is_awaiting(&self) -> bool {
         self.rollout.as_ref().is_some_and(|rollout| !rollout.awaits.is_empty())
@@ -170,6 +175,13 @@ impl ServiceRecord {
         self.has_returned = false;
         let instances_before = self.instances;
         self.rollout = Some(Rollout { version, hold, instances_before, ..Rollout::default() });
+    }
+
+    /// Cancels a deploy, and removes the instances until [`Self::resume`].
+    pub fn stop(&mut self) {
+        self.cancel("cancelled by stop");
+        let count = std::mem::take(&mut self.instances);
+        self.stopped.get_or_insert(count);
     }
 
     /// Gives a stopped service its instances again.
@@ -249,6 +261,30 @@ pub(super) mod digits {
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<UnitHash, D::Error> {
         String::deserialize(input)?.parse().map_err(D::Error::custom)
+    }
+
+    /// The same, or `null`.
+    pub(crate) mod optional {
+        use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+        use crate::wire::unit_file::UnitHash;
+
+        #[derive(Serialize, Deserialize)]
+        struct Digits(#[serde(with = "super")] UnitHash);
+
+        #[expect(clippy::ref_option, reason = "serde passes a field so")]
+        pub(crate) fn serialize<S: Serializer>(
+            hash: &Option<UnitHash>,
+            output: S,
+        ) -> Result<S::Ok, S::Error> {
+            hash.map(Digits).serialize(output)
+        }
+
+        pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+            input: D,
+        ) -> Result<Option<UnitHash>, D::Error> {
+            Ok(Option::deserialize(input)?.map(|Digits(hash)| hash))
+        }
     }
 }
 

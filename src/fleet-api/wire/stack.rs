@@ -5,6 +5,10 @@ use crate::wire::UnitName;
 /// Key of `[Unit]` with the name of the stack that a unit belongs to.
 pub const STACK_KEY: &str = "X-Stack";
 
+/// Key of `[Unit]` for a service whose old instance stops before the new one starts. An older daemon would refuse it in
+/// `[X-Service]`.
+pub const STOP_FIRST_KEY: &str = "X-StopFirst";
+
 /// Name of an instance's container, and of its directory below `/run`.
 pub const CONTAINER: &str = "%p-%i";
 

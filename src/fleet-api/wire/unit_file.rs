@@ -164,7 +164,7 @@ impl UnitFile {
 
     /// Returns the SHA-1 of the canonical text.
     pub fn hash(&self) -> UnitHash {
-        UnitHash(Sha1::digest(self.canonical()).into())
+        UnitHash::of(&self.canonical())
     }
 
     /// Returns the options grouped by section. Sections keep the order of their first option.
@@ -222,6 +222,10 @@ fn continued<'a>(
 pub struct UnitHash(pub [u8; 20]);
 
 impl UnitHash {
+    pub fn of(text: &str) -> Self {
+        Self(Sha1::digest(text).into())
+    }
+
     /// Returns the first 7 digits, as listings show them.
     pub fn short(&self) -> String {
         self.to_string()[..7].to_owned()

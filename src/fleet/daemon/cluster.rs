@@ -14,6 +14,7 @@ use crate::daemon::data::catalog::Catalog;
 use crate::daemon::index::JobIndex;
 use crate::daemon::job::{Job, Unit};
 use crate::daemon::services::Services;
+use crate::daemon::stacks::Stacks;
 use crate::daemon::states::States;
 use fleet_api::wire::copies::Copies;
 use fleet_api::wire::data::Home;
@@ -78,6 +79,7 @@ pub struct Cluster {
     /// Units that restarts have not made healthy.
     wanting_to_move: BTreeSet<String>,
     services: Services,
+    stacks: Stacks,
     /// Units of this machine, and the number of all states. If this is set, the rest has only own writes.
     feed: Option<(DesiredUnits, usize)>,
     /// Number of changes that may need a decision.
@@ -299,6 +301,7 @@ impl Cluster {
                     .transpose()?;
                 self.services.put_file(&unit.parse()?, hash, file);
             }
+            Key::Stack(name) => self.stacks.put(name, parsed(value)?, index),
             Key::EngineLeader => return Ok(self.put_leader(value)),
             Key::EngineVersion => {
                 self.engine_version = value.and_then(|text| text.trim().parse().ok()).unwrap_or(0);
@@ -508,6 +511,10 @@ impl Cluster {
 
     pub fn services(&self) -> &Services {
         &self.services
+    }
+
+    pub fn stacks(&self) -> &Stacks {
+        &self.stacks
     }
 
     /// Returns the units of this machine, if only its feed is known.

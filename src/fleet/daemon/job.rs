@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use fleet_api::wire::registry::JobState;
 use fleet_api::wire::service::SECTION;
+use fleet_api::wire::stack::STACK_KEY;
 use fleet_api::wire::{Requirements, ServiceOptions, UnitFile, UnitHash, UnitName, built};
 
 /// Unit with its file.
@@ -49,6 +50,11 @@ impl Unit {
     /// Returns `true` if it has `[X-Service]`, and that fulfils `rule`.
     pub fn is(&self, rule: impl FnOnce(&ServiceOptions) -> bool) -> bool {
         self.service.as_deref().is_some_and(rule)
+    }
+
+    /// Returns the name of its stack.
+    pub fn stack(&self) -> Option<&str> {
+        self.file.values("Unit", STACK_KEY).last()
     }
 
     /// Returns the names of its `Data=`.

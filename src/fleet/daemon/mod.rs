@@ -4,6 +4,7 @@
 //!   store (v2 keys) ─▶ source ─▶ view of the cluster ─┬─▶ engine: schedules units
 //!        ▲                                            ├─▶ agent: runs them
 //!        │                                            ├─▶ services: checks and updates them
+//!        │                                            ├─▶ stacks: releases several at once
 //!        │                                            ├─▶ data: finds their newest copies
 //!        │                                            ├─▶ isolation: keeps their networks apart
 //!        │                                            ├─▶ chronicle: writes events
@@ -31,5 +32,6 @@ mod restores;
 pub mod run;
 pub mod services;
 pub mod source;
+pub mod stacks;
 pub mod states;
 pub mod view;

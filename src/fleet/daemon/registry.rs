@@ -19,6 +19,7 @@ use fleet_api::wire::registry::{
     Transit, UnitObject,
 };
 use fleet_api::wire::service_record::ServiceRecord;
+use fleet_api::wire::stack_record::StackRecord;
 use fleet_api::wire::vitals::Vitals;
 use fleet_api::wire::{UnitFile, UnitHash, UnitName};
 use rpc::keys::{Delete, Expect, Keys, KeysFailure, KeysResponse, Read, Write, leaves};
@@ -137,6 +138,20 @@ impl RegistryClient {
         index: Option<u64>,
     ) -> WriteResult {
         self.swap(&Key::Service(unit.to_owned()), to_json(record), index).await
+    }
+
+    /// The same for the record of a stack.
+    pub async fn save_stack(
+        &self,
+        name: &str,
+        record: &StackRecord,
+        index: Option<u64>,
+    ) -> WriteResult {
+        self.swap(&Key::Stack(name.to_owned()), to_json(record), index).await
+    }
+
+    pub async fn remove_stack(&self, name: &str) -> WriteResult {
+        self.remove(&Key::Stack(name.to_owned()), Expect::Anything).await
     }
 
     /// Writes the text of a service's version.

@@ -416,6 +416,7 @@ fn features(config: &Config, context: &Context) -> Features {
         networks: keeper::socket(&context.run_folder).exists(),
         isolates_stacks: config.isolates_stacks,
         https: true,
+        releases: true,
     }
 }
 

@@ -33,7 +33,7 @@ use stacks::state::{data_of, describe_left};
 /// moment ago.
 const DEGRADED_MIN: Duration = Duration::from_secs(3);
 
-pub(crate) const HISTORY: [&str; 5] = ["SERVICE", "VERSION", "HASH", "DEPLOYED", "STATE"];
+const HISTORY: [&str; 4] = ["VERSION", "HASH", "DEPLOYED", "STATE"];
 
 impl Session {
     pub(crate) async fn deploy(
@@ -57,7 +57,7 @@ impl Session {
         self.warn_of_secrets(&name, &file).await;
         let stored = self.named_unit(&name).await?.map(|unit| unit.file());
         if let Some(stored) = &stored {
-            self.ask_about_dropped_data(&name, (stored, &file), consent).await?;
+            self.ask_about_losses(&name, (stored, &file), Vec::new(), consent).await?;
         }
         let file = self.with_guards(&name, (stored.as_ref(), file)).await;
         let file = file.map_err(|error| self.failed("Error deploying", &error))?;
@@ -87,25 +87,27 @@ impl Session {
         Ok(())
     }
 
-    /// Asks before the new file of a service leaves data behind that a machine has.
-    async fn ask_about_dropped_data(
+    /// Asks about some losses, and before the new file of a service leaves data behind that a machine has.
+    pub(crate) async fn ask_about_losses(
         &mut self,
         name: &str,
         (old, new): (&UnitFile, &UnitFile),
+        mut losses: Vec<String>,
         consent: Consent,
     ) -> CommandResult {
+        let question = if losses.is_empty() { LEAVE_DATA } else { "Go on?" };
         let dropped = &data_of(name, old) - &data_of(name, new);
-        if dropped.is_empty() {
-            return Ok(());
+        if !dropped.is_empty() {
+            let (all, machines) = (self.data().await?, by_id(self.machines().await?));
+            let left = all.iter().filter(|data| dropped.contains(&data.name));
+            losses.extend(left.filter_map(|data| describe_left(data, name, &machines)));
         }
 
-        let (all, machines) = (self.data().await?, by_id(self.machines().await?));
-        let left = all.iter().filter(|data| dropped.contains(&data.name));
-        let losses: Vec<_> = left.filter_map(|data| describe_left(data, name, &machines)).collect();
         if losses.is_empty() {
-            return Ok(());
+            Ok(())
+        } else {
+            self.get_consent_to(consent, &losses, question).await
         }
-        self.get_consent_to(consent, &losses, LEAVE_DATA).await
     }
 
     /// Warns if any worker may get the secrets of a unit.
@@ -152,7 +154,7 @@ impl Session {
         if format == Format::Table {
             let rows: Vec<_> =
                 service.versions.iter().map(|it| history_cells(&service, it)).collect();
-            self.print_table(&HISTORY[1..], &rows);
+            self.print_table(&HISTORY, &rows);
         } else {
             self.print_records(format, &service.versions);
         }
@@ -200,7 +202,7 @@ impl Session {
     /// Shows the changes of the instances until the service is at rest.
     pub(crate) async fn follow_rollout(
         &mut self,
-        mut service: Service,
+        service: Service,
         wait_limit: WaitLimit,
     ) -> CommandResult {
         for name in &service.left_behind {
@@ -209,8 +211,17 @@ impl Session {
         if wait_limit == WaitLimit::None {
             return Ok(());
         }
-        let name = service.name.clone();
         let version = service.next;
+        self.follow_version(service, version).await
+    }
+
+    /// The same for a version whose rollout may have ended already.
+    pub(crate) async fn follow_version(
+        &mut self,
+        mut service: Service,
+        version: Option<u32>,
+    ) -> CommandResult {
+        let name = service.name.clone();
         let mut changed_at = Instant::now();
         let mut has_told = false;
         if !service.awaits.is_empty() {
@@ -245,7 +256,7 @@ impl Session {
             sleep(POLL_INTERVAL).await;
             // The work goes on while the daemon is away.
             let Ok(answer) = self.client.service(&name).await else { continue };
-            let next = self.found(&name, Ok(answer))?;
+            let next = answer.ok_or_else(|| self.refuse(format_args!("{name} is removed")))?;
             if self.show_changes(&service.instances, &next.instances).await
                 || next.phase != service.phase
                 || !next.awaits.is_empty()
@@ -335,8 +346,8 @@ impl Session {
     }
 }
 
-/// Returns the cells of [`HISTORY`] after the first one.
-pub(crate) fn history_cells(service: &Service, version: &Version) -> Vec<String> {
+/// Returns the cells of [`HISTORY`].
+fn history_cells(service: &Service, version: &Version) -> Vec<String> {
     let state = match Some(version.number) {
         number if number == service.next => "is being deployed",
         number if number == service.stable && version.failure.is_empty() => "runs",

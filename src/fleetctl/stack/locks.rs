@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::session::{CommandResult, Session};
 use base::exit::Exit;
@@ -16,8 +16,18 @@ use stacks::error::StackError;
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(TTL.as_secs() / 6);
 /// Timeout for freeing a lock, which expires anyway.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longest wait behind other commands. A job may take an hour.
+const QUEUE_TIMEOUT: Duration = Duration::from_hours(2);
+const QUEUE_INTERVAL: Duration = Duration::from_millis(500);
 /// Exit code after a signal, as a shell gives it for SIGINT.
 pub(crate) const INTERRUPTED: Exit = Exit::Code(130);
+
+/// Conduct of a command that finds another one at work on its stack.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Queue {
+    Refuse,
+    Wait,
+}
 
 /// Lock of this command.
 #[derive(Debug)]
@@ -81,6 +91,13 @@ pub(crate) async fn interrupted() {
     }
 }
 
+/// Returns the sentence for a release that nobody watches.
+pub(super) fn goes_on(stack: &str, number: u32) -> String {
+    format!(
+        "The cluster goes on with release {number}; `corebox history {stack}` shows its result, and `corebox rollback {stack}` cancels it"
+    )
+}
+
 /// Returns `true` for a rollback during a deploy, whose command has the lock. A restore replaces no version: it destroys
 /// its services first.
 fn cancels_deploy(services: &[Service], change: ServiceChange) -> bool {
@@ -102,10 +119,79 @@ impl Session {
                 Err(self.failed(failure, &StackError::Unsupported("knows no locks")))
             }
             Err(FleetError::Refused { code: 409, message }) => Err(self.refuse(format_args!(
-                "{failure}: {message}\nhint: if that command has died, its lock ends within {} s",
-                TTL.as_secs()
+                "{failure}: {message}\nhint: if that command has died, its lock ends within {} s{}",
+                TTL.as_secs(),
+                if lock::data_of(&key).is_none() {
+                    "; `corebox deploy --wait` waits for it"
+                } else {
+                    ""
+                },
             ))),
             Err(error) => Err(self.failed(failure, &error)),
+        }
+    }
+
+    /// Does the work of a release under the lock of its stack; `failure` begins the message if it cannot have that. At a
+    /// signal, it says what the cluster goes on with.
+    pub(super) async fn releasing(
+        &mut self,
+        stack: &str,
+        (queue, failure): (Queue, &str),
+        work: impl AsyncFnOnce(&mut Self) -> CommandResult,
+    ) -> CommandResult {
+        self.client.become_patient();
+        let held = match queue {
+            Queue::Refuse => self.take_lock(lock::of_stack(stack), failure).await?,
+            Queue::Wait => self.queue_for(stack, failure).await?,
+        };
+
+        let done = held.during(work(self)).await;
+        let is_interrupted = done.is_err();
+        let result = self.unless_interrupted(done);
+        if is_interrupted
+            && let Ok(Ok(Some(record))) = timeout(RELEASE_TIMEOUT, self.client.stack(stack)).await
+            && let Some(next) = record.next()
+        {
+            self.output.complain(goes_on(stack, next.number));
+        }
+
+        if result.is_err()
+            && let Ok(removed) = held.during(self.cluster().remove_preflights(stack)).await
+        {
+            self.told(removed).ok();
+        }
+        held.release().await;
+        result
+    }
+
+    /// Takes the lock of a stack once no other command has it, and no release is under way.
+    async fn queue_for(&mut self, stack: &str, failure: &str) -> CommandResult<HeldLock> {
+        let (key, lock) = (lock::of_stack(stack), self.client.new_lock());
+        let (until, mut told) = (Instant::now() + QUEUE_TIMEOUT, String::new());
+        loop {
+            // The lock comes first, so that no release begins after the look at the record.
+            let record = async {
+                self.client.lock(&key, &lock).await?;
+                self.client.stack(stack).await
+            };
+            let obstacle = match record.await.map(|record| record?.next().map(|next| next.number)) {
+                Ok(None) => return Ok(HeldLock { client: self.client.clone(), key, lock }),
+                Ok(Some(number)) => {
+                    self.client.unlock(&key, &lock).await.ok();
+                    format!("release {number} is being deployed")
+                }
+                Err(FleetError::Refused { code: 409, message }) => message,
+                Err(error) => return Err(self.failed(failure, &error)),
+            };
+
+            if Instant::now() >= until {
+                return Err(self.refuse(format_args!("{failure}: after two hours, {obstacle}")));
+            }
+            if obstacle != told {
+                self.output.line(format_args!("Waiting, since {obstacle}"));
+                told = obstacle;
+            }
+            sleep(QUEUE_INTERVAL).await;
         }
     }
 

@@ -1,28 +1,35 @@
-//! `deploy` and `destroy` of Compose files: the questions and the output around the steps of the crate `stacks`.
+//! `deploy`, `rollback` and `destroy` of stacks: the questions and the output around the steps of the crate `stacks`.
 //!
 //! ```text
 //!   lock ─▶ survey ─▶ build ─▶ find the images ─▶ check, ask ─▶ pull, try new ports ─┐  nothing that runs is changed
 //!        ┌───────────────────────────────────────────────────────────────────────────┘
-//!        └─▶ back up ─▶ plan ─▶ apply
+//!        └─▶ back up ─▶ prepare ─▶ commit ─▶ watch                                      the cluster does the rest
 //! ```
 
 pub(crate) mod building;
 pub(crate) mod compose_files;
+mod history;
 pub(crate) mod locks;
+mod origin;
 mod reporting;
+pub(crate) mod rollback;
 pub(crate) mod safeguard;
+mod watching;
+
+use std::collections::BTreeMap;
 
 use crate::arguments::WaitLimit;
 use crate::session::{CommandResult, Session};
 use crate::stack::compose_files::{Disk, tell};
+use crate::stack::locks::Queue;
 use base::cli::consent::Consent;
-use base::clock::{Clock as _, SystemClock};
 use fleet_api::wire::lock;
 use fleet_api::wire::service_api::Service;
 use stacks::apply::apply;
+use stacks::changes::Difference;
 use stacks::compose::{self, Known, Request};
-use stacks::gather::{Facts, Sources, Survey};
-use stacks::plan::{Step, plan};
+use stacks::gather::{Facts, Reach, Sources, Survey};
+use stacks::plan::{self, Step};
 
 /// Question before a deploy that leaves data behind.
 pub(crate) const LEAVE_DATA: &str = "Its files stay on the machine. Go on without it?";
@@ -41,8 +48,8 @@ pub(crate) struct StackDeploy {
     pub(crate) request: Request,
     pub(crate) extent: Extent,
     pub(crate) consent: Consent,
-    /// `true` if services that have left the file are destroyed.
-    pub(crate) prunes: bool,
+    pub(crate) reach: Reach,
+    pub(crate) queue: Queue,
     /// `true` if a stack with a schedule is backed up before its data may change.
     pub(crate) backs_up: bool,
     pub(crate) wait_limit: WaitLimit,
@@ -53,19 +60,10 @@ impl Session {
         let sources = Sources::new(Disk);
         let name = self.told(sources.translate(&deploy.request, &Known::default()))?.name;
         self.services().await?;
-        self.client.become_patient();
 
-        let held = self.take_lock(lock::of_stack(&name), "Error deploying").await?;
-        let done = held.during(Box::pin(self.deploy_alone(&sources, &deploy))).await;
-        let result = self.unless_interrupted(done);
-
-        if result.is_err()
-            && let Ok(removed) = held.during(self.cluster().remove_preflights(&name)).await
-        {
-            self.told(removed).ok();
-        }
-        held.release().await;
-        result
+        let work =
+            async |session: &mut Self| Box::pin(session.deploy_alone(&sources, &deploy)).await;
+        self.releasing(&name, (deploy.queue, "Error deploying"), work).await
     }
 
     async fn deploy_alone(
@@ -74,22 +72,33 @@ impl Session {
         deploy: &StackDeploy,
     ) -> CommandResult {
         let facts = self.gather(sources, deploy).await?;
-        self.check(&facts, deploy).await?;
+        if facts.is_under_way() && deploy.extent == Extent::Whole {
+            return self.watch(&facts, &facts.history.record, deploy.wait_limit).await;
+        }
+
+        let is_given = deploy.consent.is_given || deploy.extent == Extent::PlanOnly;
+        let differences = self.check(&facts, Consent { is_given, ..deploy.consent }).await?;
         if deploy.extent == Extent::PlanOnly {
-            self.show_plan(&facts);
+            self.show_plan(&facts, &differences);
             return Ok(());
         }
 
-        self.get_consent(&facts, deploy.consent).await?;
+        self.get_consent(&facts, &differences, deploy.consent).await?;
         let tried = facts.try_out(&self.cluster(), self).await;
         self.told(tried)?;
         self.safeguard(&facts, deploy.backs_up).await?;
+        self.release(&facts, deploy.wait_limit).await
+    }
 
-        self.announce(&facts).await;
-        self.client.deploy_time = Some(SystemClock.now().as_secs());
-        apply(&self.cluster(), &plan(&facts, deploy.wait_limit != WaitLimit::None), self).await?;
-        self.sum_up(&facts).await;
-        Ok(())
+    /// Commits a release that has passed all checks, and watches it.
+    async fn release(&mut self, facts: &Facts, wait_limit: WaitLimit) -> CommandResult {
+        let cluster = self.cluster();
+        self.announce(facts).await;
+        apply(&cluster, &plan::preparation(facts), self).await?;
+
+        let record = self.told(facts.commit(&cluster).await);
+        let record = record.inspect_err(|_| facts.name_rescued_files(false, self))?;
+        self.watch(facts, &record, wait_limit).await
     }
 
     async fn gather(
@@ -98,42 +107,72 @@ impl Session {
         deploy: &StackDeploy,
     ) -> CommandResult<Facts> {
         let cluster = self.cluster();
-        let survey = Survey::of(&cluster, (sources, &deploy.request), deploy.prunes, self).await;
+        let survey = Survey::of(&cluster, (sources, &deploy.request), deploy.reach, self).await;
         let mut survey = self.told(survey)?;
         if deploy.extent == Extent::Whole {
             Box::pin(self.build(&mut survey)).await?;
         }
 
         let facts = survey.find_images(&cluster, sources, self).await;
-        let facts = self.told(facts)?;
+        let mut facts = self.told(facts)?;
         tell(&facts.stack.notes, &mut self.output)?;
+        facts.origin = origin::of(&deploy.request).await;
         Ok(facts)
     }
 
-    async fn check(&mut self, facts: &Facts, deploy: &StackDeploy) -> CommandResult {
-        let checked = facts.check(&self.cluster(), self).await;
+    /// Refuses what would fail halfway. Returns what changes, by unit.
+    async fn check<'a>(
+        &mut self,
+        facts: &'a Facts,
+        consent: Consent,
+    ) -> CommandResult<BTreeMap<&'a str, Difference>> {
+        let cluster = self.cluster();
+        let checked = facts.check(&cluster, self).await;
         self.told(checked)?;
 
         let changed =
             facts.changed().map(|new| (new.unit.as_str(), facts.state.file(new), &new.file));
-        let changed: Vec<_> = changed.collect();
-        let is_given = deploy.consent.is_given || deploy.extent == Extent::PlanOnly;
-        self.check_routes(&changed, Consent { is_given, ..deploy.consent }).await
+        self.check_routes(&changed.collect::<Vec<_>>(), consent).await?;
+        self.told(facts.differences(&cluster).await)
     }
 
-    /// Names the data that is new or left behind, and asks about the latter.
-    async fn get_consent(&mut self, facts: &Facts, consent: Consent) -> CommandResult {
+    /// Names the changes and the new data, and asks about the losses.
+    async fn get_consent(
+        &mut self,
+        facts: &Facts,
+        differences: &BTreeMap<&str, Difference>,
+        consent: Consent,
+    ) -> CommandResult {
         let Facts { stack, state, prunes, .. } = facts;
+        for service in facts.changed() {
+            let lines = differences.get(service.unit.as_str()).map_or_default(|own| &own.lines[..]);
+            for line in lines {
+                self.output.line(format_args!("{}: {line}", service.key));
+            }
+        }
         for (line, _) in state.data_lines(stack).iter().filter(|(_, is_kept)| !is_kept) {
             self.output.line(line);
         }
+
         let left = state.left_behind(stack, *prunes);
-        if left.is_empty() {
+        let mut losses = other_losses(facts, differences);
+        let question = if losses.is_empty() { LEAVE_DATA } else { "Go on?" };
+        losses.extend(left.iter().cloned());
+        if losses.is_empty() {
             return Ok(());
         }
 
-        self.get_consent_to(consent, &left, LEAVE_DATA).await.inspect_err(|_| {
-            self.output.complain("hint: `name:` of a volume gives it its earlier name");
+        let hint = match facts.returns_to {
+            None if !left.is_empty() => Some("`name:` of a volume gives it its earlier name"),
+            Some(_) if differences.values().any(|own| own.has_old_secret) => {
+                Some("`--keep-secrets` keeps the present values")
+            }
+            None | Some(_) => None,
+        };
+        self.get_consent_to(consent, &losses, question).await.inspect_err(|_| {
+            if let Some(hint) = hint {
+                self.output.complain(format_args!("hint: {hint}"));
+            }
         })
     }
 
@@ -166,6 +205,9 @@ impl Session {
     async fn destroy_alone(&mut self, stack: &str) -> CommandResult {
         let cluster = self.cluster();
         self.told(cluster.remove_preflights(stack).await)?;
+        // First, so that a release under way makes no service anew.
+        let forgotten = self.client.forget_stack(stack).await;
+        forgotten.map_err(|error| self.failed("Error destroying", &error))?;
         let members = self.told(cluster.members(stack).await)?.into_iter();
         let (services, files): (Vec<_>, Vec<_>) =
             members.map(|one| (one.service, one.file)).unzip();
@@ -181,4 +223,10 @@ impl Session {
         let steps: Vec<_> = removals.chain([Step::RemoveUnusedSecrets(stack)]).collect();
         apply(&cluster, &steps, self).await
     }
+}
+
+/// Returns the losses of a release besides data that is left behind.
+fn other_losses(facts: &Facts, differences: &BTreeMap<&str, Difference>) -> Vec<String> {
+    let of_services = differences.values().flat_map(|own| own.losses.iter().cloned());
+    facts.other_origin().into_iter().chain(of_services).collect()
 }

@@ -1,12 +1,15 @@
 //! Prints the plan, the progress and the result of a stack's deploy.
 
+use std::collections::BTreeMap;
+
 use crate::arguments::WaitLimit;
 use crate::session::{CommandResult, Session, fail_with};
 use crate::stack::compose_files::tell;
+use crate::stack::other_losses;
 use base::exit::Exit;
 use fleet_api::wire::service::SECTION;
-use fleet_api::wire::service_api::Service;
 use stacks::apply::Observer;
+use stacks::changes::Difference;
 use stacks::compose::Stack;
 use stacks::error::StackError;
 use stacks::gather::Facts;
@@ -16,11 +19,8 @@ impl Report for Session {
     fn progress(&mut self, progress: Progress<'_>) {
         match progress {
             Progress::Getting(image) => self.output.line(format_args!("Getting {image}")),
-            Progress::Removing(_) => {}
+            Progress::Removing(_) | Progress::Deploying(_) => {}
             Progress::Removed(unit) => self.output.line(format_args!("Destroyed {unit}")),
-            Progress::Deploying { unit, version } => {
-                self.output.line(format_args!("Deploying version {version} of {unit}"));
-            }
         }
     }
 
@@ -32,7 +32,8 @@ impl Report for Session {
 impl Observer for Session {
     type Error = Exit;
 
-    async fn follow(&mut self, service: Service) -> CommandResult {
+    async fn follow(&mut self, unit: &str) -> CommandResult {
+        let service = self.service(unit).await?;
         self.follow_rollout(service, WaitLimit::Endless).await
     }
 
@@ -50,12 +51,19 @@ impl Session {
         result.map_err(|error| self.fail(error))
     }
 
-    pub(super) fn show_plan(&mut self, Facts { stack, state, prunes, .. }: &Facts) {
+    pub(super) fn show_plan(&mut self, facts: &Facts, differences: &BTreeMap<&str, Difference>) {
+        let Facts { stack, state, prunes, .. } = facts;
         if state.switches(stack) {
             self.output.line(switch_line(stack));
         }
+        for service in &stack.services {
+            self.output.line(format_args!("{} {}", service.unit, state.fate(service)));
+            for line in differences.get(service.unit.as_str()).iter().flat_map(|own| &own.lines) {
+                self.output.line(format_args!("  {line}"));
+            }
+        }
         let data = state.data_lines(stack).into_iter().map(|(line, _)| line);
-        for line in state.service_lines(stack, *prunes).into_iter().chain(data) {
+        for line in state.departure_lines(stack, *prunes).into_iter().chain(data) {
             self.output.line(line);
         }
         for service in stack.services.iter().filter(|service| service.build.is_some()) {
@@ -64,7 +72,9 @@ impl Session {
                 "{key} is not built for a plan; with the same image, it may stay"
             ));
         }
-        for sentence in state.left_behind(stack, *prunes) {
+        for sentence in
+            [other_losses(facts, differences), state.left_behind(stack, *prunes)].concat()
+        {
             self.output.line(format_args!("WARNING: {sentence}"));
         }
     }
@@ -73,12 +83,9 @@ impl Session {
     pub(super) async fn announce(&mut self, Facts { stack, state, .. }: &Facts) {
         let switches = state.switches(stack);
         if switches {
-            let (line, is_isolated) = (switch_line(stack), stack.is_isolated);
-            self.output.line(format_args!(
-                "{line}; if this is interrupted, run it again with `--isolate={is_isolated}`"
-            ));
+            self.output.line(switch_line(stack));
             for (name, count) in state.scales(stack) {
-                self.output.line(format_args!("{name} is scaled to {count} again afterwards"));
+                self.output.line(format_args!("{name} keeps its {count} instances"));
             }
         }
 

@@ -10,6 +10,7 @@ use crate::compose::{Notes, Service, owners};
 use fleet_api::wire::isolation::STRANGER_KEY;
 use fleet_api::wire::run_line::RunLine;
 use fleet_api::wire::service::SECTION;
+use fleet_api::wire::stack::STOP_FIRST_KEY;
 use fleet_api::wire::{UnitFile, UnitOption, image};
 
 /// Key of `[Unit]` that tells a version from one with the same tag.
@@ -92,10 +93,18 @@ pub(super) fn choose(
     }
 
     // A container that gains nothing as its machine becomes a stranger with its next restart.
-    let unguarded = service.file.without("Unit", STRANGER_KEY);
-    if is_same(deployed, &unguarded) && !context.known.privileged.contains(service.unit.as_str()) {
+    let unordered = |file: &UnitFile| file.without("Unit", STOP_FIRST_KEY);
+    let unguarded = unordered(&service.file).without("Unit", STRANGER_KEY);
+    if is_same(deployed, &unordered(&service.file)) {
+        // The order counts from the next change on, which has the key.
+        service.file = unordered(&service.file);
+    } else if is_same(deployed, &unguarded)
+        && !context.known.privileged.contains(service.unit.as_str())
+    {
         service.file = unguarded;
-    } else if let Some(first) = first.filter(|first| is_same(deployed, first)) {
+    } else if let Some(first) =
+        first.map(|first| unordered(&first)).filter(|it| is_same(deployed, it))
+    {
         service.file = first;
         service.kept.clear();
         if !improvements.is_empty() {

@@ -10,12 +10,14 @@ use crate::compose::deployed::{Amendment, Edition, STAMP_KEY};
 use crate::compose::directories::{Directory, Layout};
 use crate::compose::project::Project;
 use crate::compose::tree::Item;
+use crate::compose::variables::Asked;
 use crate::compose::{Build, EXTERNAL_KEY, Known, Note, Request, Secret, Service, networks};
 use base::docker::image_name::registry_of;
+use base::route::Route;
 use fleet_api::wire::guards::{Circumstances, guarded};
 use fleet_api::wire::isolation::Membership;
 use fleet_api::wire::service::SECTION;
-use fleet_api::wire::stack::{CONTAINER, STACK_KEY};
+use fleet_api::wire::stack::{CONTAINER, STACK_KEY, STOP_FIRST_KEY};
 use fleet_api::wire::unit_file::{FLEET_SECTION, UNIT_FILE_BYTES_MAX, UnitFileError};
 use fleet_api::wire::words::{line, word};
 use fleet_api::wire::{ServiceOptions, UnitFile, UnitName, UnitOption, login};
@@ -52,6 +54,12 @@ impl Context<'_> {
 /// Returns the start of the names of a stack's secrets.
 pub(super) fn secret_prefix(stack: &str) -> String {
     format!("{stack:.24}.")
+}
+
+/// Returns the name of a secret with this value.
+pub fn versioned_secret(start: &str, salt: &[u8], value: &[u8]) -> String {
+    let digest = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, salt), value);
+    format!("{start}.{:.VERSION_DIGITS$}", hex::encode(digest))
 }
 
 /// Network of a container.
@@ -119,6 +127,8 @@ pub(super) struct Draft {
     pub(super) wants_tls: bool,
     /// `true` for `Peers`.
     pub(super) has_peers: bool,
+    /// `true` for `order: stop-first`.
+    pub(super) stops_first: bool,
     /// `true` if an exit with 0 ends it.
     pub(super) may_end: bool,
     pub(super) stop_seconds: Option<u64>,
@@ -133,6 +143,9 @@ pub(super) struct Draft {
     pub(super) mounts: BTreeMap<String, Backing>,
     /// The fields of [`Service`] with these names.
     pub(super) external: BTreeSet<String>,
+    pub(super) shared: BTreeSet<String>,
+    pub(super) variables: Asked,
+    pub(super) lacks_env_file: bool,
     pub(super) kept: BTreeMap<String, String>,
     pub(super) rescued: BTreeMap<String, String>,
     pub(super) amendment: Amendment,
@@ -207,8 +220,7 @@ impl Draft {
         let label = label.replace(|it: char| !it.is_ascii_alphanumeric() && it != '_', "-");
         let mut name = format!("{}{label:.24}", secret_prefix(context.stack));
         if let Some(salt) = &context.known.salt {
-            let digest = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, salt), &value);
-            name = format!("{name}.{:.VERSION_DIGITS$}", hex::encode(digest));
+            name = versioned_secret(&name, salt, &value);
         }
         self.secrets.insert(name.clone(), Secret(value));
         Ok(name)
@@ -225,6 +237,8 @@ impl Draft {
         let mut lines = head(context, &self.key);
         lines.list("Unit", STAMP_KEY, context.stamp(&self.key).filter(|_| self.may_pull_again()));
         lines.list("Unit", EXTERNAL_KEY, &self.external_networks);
+        let stops_first = self.stops_first && self.kind == Kind::Replicated;
+        lines.list("Unit", STOP_FIRST_KEY, stops_first.then_some("true"));
         self.add_commands(context, &mut lines);
         self.add_placement(context, &mut lines);
         lines.list(FLEET_SECTION, "Secret", self.secrets.keys().chain(&self.outer_secrets));
@@ -254,6 +268,9 @@ impl Draft {
             has_private_values,
             pull_policy,
             external: &self.external & &self.data,
+            shared: &self.shared & &self.data,
+            variables: self.variables,
+            lacks_env_file: self.lacks_env_file,
             kept: self.kept,
             rescued: self.rescued,
             fallback: fallback.filter(|_| self.kind == Kind::Replicated),
@@ -408,6 +425,11 @@ impl Lines {
             return Err(item.note("its unit would have more than 256 KiB"));
         }
         let options = ServiceOptions::read(&name, &file).map_err(|error| item.note(error))?;
-        Ok((name, guarded(file, &options.unwrap_or_default(), circumstances)))
+        let options = options.unwrap_or_default();
+        let rules = Route::parse(&options.frontend.route).map_or_default(|route| route.0);
+        if rules.iter().any(|rule| rule.host() == Some("")) {
+            return Err(item.note("its route has an empty host; perhaps a variable is not set"));
+        }
+        Ok((name, guarded(file, &options, circumstances)))
     }
 }

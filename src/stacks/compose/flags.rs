@@ -140,6 +140,7 @@ pub(super) fn add_command(
 type Environment = BTreeMap<String, (String, bool)>;
 
 fn environment(
+    draft: &mut Draft,
     context: &Context<'_>,
     service: &Item,
     notes: &mut Notes,
@@ -157,13 +158,15 @@ fn environment(
             None if file.get("required").map_or(Ok(true), Item::flag)? => {
                 return Err(file.note(format!("there is no file `{name}`")));
             }
-            None => {}
+            None => draft.lacks_env_file = true,
         }
     }
     for (name, item) in service.get("environment").map(Item::pairs).transpose()?.unwrap_or_default()
     {
         let value = if matches!(item.value, Value::Null) {
-            item.variable(&name).map(|value| (value.to_owned(), true))
+            let value = item.variable(&name);
+            draft.variables.insert(name.clone(), value.is_some_and(|value| !value.is_empty()));
+            value.map(|value| (value.to_owned(), true))
         } else {
             Some((item.text()?.to_owned(), item.is_private))
         };
@@ -183,7 +186,7 @@ pub(super) fn add_environment(
     notes: &mut Notes,
 ) -> Result<(), Note> {
     let (mut lines, mut script) = (String::new(), String::new());
-    for (name, (value, is_private)) in environment(context, service, notes)? {
+    for (name, (value, is_private)) in environment(draft, context, service, notes)? {
         let is_private = is_private && !value.is_empty();
         draft.has_private_values |= is_private;
         let is_identifier = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');

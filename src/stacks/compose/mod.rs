@@ -43,8 +43,9 @@ pub mod variables;
 use std::collections::{BTreeMap, BTreeSet};
 use std::{fmt, io};
 
+pub use draft::versioned_secret;
 use fleet_api::wire::backups::Policy;
-use fleet_api::wire::{UnitFile, UnitName};
+use fleet_api::wire::{UnitFile, UnitName, image};
 pub use networks::{Deployed as DeployedNetwork, EXTERNAL_KEY};
 pub use stack::translate;
 
@@ -195,6 +196,8 @@ impl Notes {
 #[derive(Debug, Default)]
 pub struct Stack {
     pub name: String,
+    /// `true` if nothing but its directory has named it.
+    pub is_name_derived: bool,
     /// Services, each after those that it needs.
     pub services: Vec<Service>,
     /// Keys of all services in the files, also if those are refused.
@@ -232,6 +235,12 @@ pub struct Service {
     pub pull_policy: String,
     /// Data that must exist already, as with `external: true`.
     pub external: BTreeSet<String>,
+    /// Data that other stacks may write to as well.
+    pub shared: BTreeSet<String>,
+    /// Variables that its keys have asked for.
+    pub variables: variables::Asked,
+    /// `true` if an `env_file` that is not required is missing.
+    pub lacks_env_file: bool,
     /// Volumes that keep a `VOLUME` of the image or a volume without a name, by their paths in the container.
     /// The name is empty for files that are only set aside.
     pub kept: BTreeMap<String, String>,
@@ -240,6 +249,33 @@ pub struct Service {
     pub rescued: BTreeMap<String, String>,
     /// The deployed version with mounts of these files, to which a rollback returns.
     pub fallback: Option<UnitFile>,
+}
+
+impl Service {
+    /// Returns the service of a unit that has been deployed before. The cluster has all that it needs.
+    pub fn deployed(unit: UnitName, file: UnitFile) -> Self {
+        let prefix = unit.prefix();
+        Self {
+            key: prefix.rsplit_once('.').map_or(prefix, |(key, _)| key).to_owned(),
+            image: image::named_in(&file).unwrap_or_default().to_owned(),
+            unit,
+            file,
+            entry_words: None,
+            mappings: BTreeMap::new(),
+            build: None,
+            unbuilt: None,
+            secrets: BTreeMap::new(),
+            has_private_values: false,
+            pull_policy: String::new(),
+            external: BTreeSet::new(),
+            shared: BTreeSet::new(),
+            variables: BTreeMap::new(),
+            lacks_env_file: false,
+            kept: BTreeMap::new(),
+            rescued: BTreeMap::new(),
+            fallback: None,
+        }
+    }
 }
 
 /// Value of a secret.

@@ -18,6 +18,9 @@ use fleet_api::wire::data;
 use fleet_api::wire::service::SECTION;
 use fleet_api::wire::words::{line, word};
 
+/// Key of a mount or a volume to which other stacks may write as well.
+const SHARED: &str = "x-shared";
+
 /// Volumes of one service.
 pub(super) struct Mounts<'a> {
     draft: &'a mut Draft,
@@ -104,6 +107,11 @@ impl<'a> Mounts<'a> {
             self.relative(&volume, item, notes)?
         };
 
+        if let Backing::Directory(name) | Backing::Volume { data: Some(name), .. } = &backing
+            && item.is_on(SHARED)?
+        {
+            self.draft.shared.insert(name.clone());
+        }
         let backing = if volume.options.contains(&"ro") { Backing::Other } else { backing };
         self.draft.mounts.insert(go_path::clean(volume.target), backing);
         Ok(())
@@ -158,9 +166,10 @@ impl<'a> Mounts<'a> {
 
         self.draft.flag("-v", &format!("{name}{}", volume.end()));
         self.draft.data.extend(data.clone());
-        if own.get("external").is_some_and(|it| it.flag() != Ok(false)) {
-            self.draft.external.extend(data.clone());
-        }
+        let is_external = own.get("external").is_some_and(|it| it.flag() != Ok(false));
+        self.draft.external.extend(data.clone().filter(|_| is_external));
+        let is_shared = is_external || own.is_on(SHARED)?;
+        self.draft.shared.extend(data.clone().filter(|_| is_shared));
         let is_memory =
             own.get("driver_opts").is_some_and(|all| all.text_of("type") == Ok(Some("tmpfs")));
         Ok(if is_memory { Backing::Temporary } else { Backing::Volume { name, data } })

@@ -180,6 +180,7 @@ impl Project<'_> {
             notes.refusals.insert(item.note("no program can get a text with a zero byte"));
         }
         item.is_private = used.set.iter().any(|name| name != PROJECT_NAME);
+        item.used = (!used.asked.is_empty()).then(|| Arc::new(used));
         item.with(Value::Text(text))
     }
 }

@@ -57,6 +57,11 @@ pub(super) fn read(
     notes: &mut Notes,
 ) -> Draft {
     let mut draft = Draft { key: key.to_owned(), ..Draft::default() };
+    service.add_asked(&mut draft.variables);
+    for kind in ["configs", "secrets"].into_iter().filter(|kind| service.get(kind).is_some()) {
+        context.root.get(kind).iter().for_each(|all| all.add_asked(&mut draft.variables));
+    }
+
     let results = [
         peers::read(&mut draft, service),
         network(&mut draft, context, service, notes),
@@ -246,10 +251,12 @@ fn labels(
         draft.flag("--label", &format!("{name}={}", item.text()?));
     }
     // A route of its own is the way around a label that is refused.
-    if service.get("x-service").is_some_and(|own| own.get("Route").is_some()) {
-        let has_guard = ["Allow", "Login"]
-            .iter()
-            .any(|key| service.get("x-service").is_some_and(|own| own.get(key).is_some()));
+    let has = |key| {
+        let values = service.get("x-service").and_then(|own| own.get(key)).map(Item::list);
+        values.is_some_and(|all| !all.iter().all(Item::is_left_empty))
+    };
+    if has("Route") {
+        let has_guard = has("Allow") || has("Login");
         let routers = traefik::objects(&labels, "routers");
         let dropped =
             routers.values().find_map(|router| router.get("middlewares")).filter(|_| !has_guard);
@@ -266,12 +273,28 @@ fn deploy(draft: &mut Draft, deploy: &Item, notes: &mut Notes) -> Result<(), Not
             ("mode", "global") => draft.kind = Kind::Global,
             ("mode", "replicated-job") => draft.kind = Kind::Job,
             ("replicas", _) => draft.set("Instances", item.text()?),
-            ("endpoint_mode" | "update_config" | "rollback_config", _) => {
+            ("update_config", _) => update_order(draft, item, notes)?,
+            ("endpoint_mode" | "rollback_config", _) => {
                 notes.warn(item.note("it has no effect here"));
             }
             ("resources", _) => resources(draft, item)?,
             ("placement", _) => placement::add(draft, item, notes)?,
             _ => return Err(item.unsupported()),
+        }
+    }
+    Ok(())
+}
+
+fn update_order(draft: &mut Draft, config: &Item, notes: &mut Notes) -> Result<(), Note> {
+    for (key, item) in config.entries()? {
+        match (key, item.text().unwrap_or_default()) {
+            ("order", "stop-first") => draft.stops_first = true,
+            // It is the rule, unless the service has data or ports.
+            ("order", "" | "start-first") => {}
+            ("order", _) => notes.warn(
+                item.note("this is not `stop-first` or `start-first`, and counts as the second"),
+            ),
+            _ => notes.warn(item.note("it has no effect here")),
         }
     }
     Ok(())
@@ -299,8 +322,11 @@ fn own_options(draft: &mut Draft, service: &Item) -> Result<(), Note> {
         if item.list().is_empty() {
             return Err(item.note("it has no value"));
         }
+        if item.list().iter().all(Item::is_left_empty) {
+            continue;
+        }
         draft.options.retain(|(own, _)| own != key || key == "Publish");
-        for value in item.list() {
+        for value in item.list().iter().filter(|value| !value.is_left_empty()) {
             match key {
                 "Job" if value.flag()? => draft.kind = Kind::Job,
                 "Schedule" => {

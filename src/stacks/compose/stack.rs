@@ -46,7 +46,7 @@ fn fill(
     project.read_variables(&request.env_files, &project.file(first), notes)?;
 
     // The files may use the name that they give.
-    stack.name = name(request, &project)?;
+    (stack.name, stack.is_name_derived) = name(request, &project)?;
     let variables = &mut Arc::make_mut(&mut project.scope).variables;
     Arc::make_mut(variables).insert(PROJECT_NAME.to_owned(), stack.name.clone());
 
@@ -158,7 +158,8 @@ fn read_all<'a>(
     Ok(all)
 }
 
-fn name(request: &Request, project: &Project<'_>) -> Result<String, Note> {
+/// Returns the name of the stack, with `true` if that is only the directory's.
+fn name(request: &Request, project: &Project<'_>) -> Result<(String, bool), Note> {
     let mut root = project.file("");
     for path in &request.paths {
         root.merge(project.load(path, &mut Notes::default())?);
@@ -170,13 +171,13 @@ fn name(request: &Request, project: &Project<'_>) -> Result<String, Note> {
         .or(project.scope.variables.get(PROJECT_NAME))
         .filter(|name| !name.is_empty());
     let directory = project.scope.directory.rsplit('/').next().unwrap_or_default();
-    let name =
-        given.map(String::as_str).or(root.text_of("name")?).unwrap_or(directory).to_lowercase();
+    let given = given.map(String::as_str).or(root.text_of("name")?);
+    let name = given.unwrap_or(directory).to_lowercase();
     let name = name.replace(|it: char| !it.is_ascii_alphanumeric() && !"-_".contains(it), "");
     let name = Some(name.trim_start_matches(['-', '_'])).filter(|name| is_dns_name(name));
     let why =
         "the stack needs a name of up to 63 letters, digits, `-` and `_`; give one by `--name`";
-    name.map(str::to_owned).ok_or_else(|| root.note(why))
+    name.map(|name| (name.to_owned(), given.is_none())).ok_or_else(|| root.note(why))
 }
 
 /// Returns the services of the active profiles, and the keys of the others.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::compose::Note;
+use crate::compose::variables::{Asked, Used};
 use base::yaml::scalar;
 use base::{go_duration, go_path};
 
@@ -38,6 +39,8 @@ pub(super) struct Item {
     pub(super) value: Value,
     /// `true` if it has the value of a variable.
     pub(super) is_private: bool,
+    /// Variables of its text, if that has any.
+    pub(super) used: Option<Arc<Used>>,
 }
 
 #[derive(Debug, Clone)]
@@ -59,6 +62,7 @@ impl Item {
             tag: Tag::Merge,
             value: Value::Null,
             is_private: false,
+            used: None,
         }
     }
 
@@ -69,6 +73,7 @@ impl Item {
             scope: self.scope.clone(),
             key: self.key.clone(),
             value,
+            used: self.used.clone(),
             ..*self
         }
     }
@@ -190,6 +195,22 @@ impl Item {
     pub(super) fn has_private(&self) -> bool {
         self.is_private
             || matches!(&self.value, Value::List(all) if all.iter().any(Self::has_private))
+    }
+
+    /// Adds the variables that it and its parts have asked for.
+    pub(super) fn add_asked(&self, all: &mut Asked) {
+        all.extend(self.used.iter().flat_map(|used| used.asked.clone()));
+        match &self.value {
+            Value::List(parts) => parts.iter().for_each(|part| part.add_asked(all)),
+            Value::Map(parts) => parts.values().for_each(|part| part.add_asked(all)),
+            Value::Null | Value::Text(_) => {}
+        }
+    }
+
+    /// Returns `true` for an empty text, unless a variable without a value and a default has made it so.
+    pub(super) fn is_left_empty(&self) -> bool {
+        matches!(&self.value, Value::Text(text) if text.trim().is_empty())
+            && self.used.as_ref().is_none_or(|used| used.unset.is_empty())
     }
 
     /// Returns the name that a volume or a secret has outside of its stack.

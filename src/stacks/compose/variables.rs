@@ -24,6 +24,9 @@ pub enum VariableError {
     Line,
 }
 
+/// Names of variables, each with `true` if it has a value that is not empty.
+pub type Asked = BTreeMap<String, bool>;
+
 /// Variables that a text has asked for.
 #[derive(Debug, Default)]
 pub struct Used {
@@ -31,6 +34,7 @@ pub struct Used {
     pub set: BTreeSet<String>,
     /// Those without a value and without a default.
     pub unset: BTreeSet<String>,
+    pub asked: Asked,
 }
 
 /// Returns the value of a variable.
@@ -103,6 +107,7 @@ fn value_of(
     let rest = &inside[name.len()..];
     let (needs_text, operation) = rest.strip_prefix(':').map_or((false, rest), |rest| (true, rest));
     let value = lookup(name).filter(|value| !needs_text || !value.is_empty());
+    used.asked.insert(name.to_owned(), value.as_ref().is_some_and(|value| !value.is_empty()));
     match (operation.split_at_checked(1), value) {
         (Some(("+", other)), Some(_)) | (Some(("-", other)), None) => {
             expand(other, lookup, used, depth)

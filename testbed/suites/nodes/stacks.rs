@@ -30,8 +30,9 @@ impl Desk {
         self.operator.run(&with_agent(script)).unwrap()
     }
 
-    fn page(&self, page: &str) {
-        for block in manual::blocks(page, "operator") {
+    /// Runs the blocks of a page that have this mark.
+    fn page(&self, page: &str, mark: &str) {
+        for block in manual::blocks(page, mark) {
             block.check(page, &self.run(&block.script)).unwrap();
         }
     }
@@ -70,7 +71,7 @@ fn record_survives_deploys_a_failed_migration_a_move_and_destroy() {
     let steps = Steps::default();
     let mut cluster = Cluster::empty(Kind::Containers, Lifetime::Owned).unwrap();
     let desk = steps.step("a member and a worker boot, with Docker", || boot(&mut cluster));
-    steps.step("stacks.md", || desk.page("stacks.md"));
+    steps.step("stacks.md", || desk.page("stacks.md", "operator"));
     steps.step("the store takes a record, and its password is in no unit", || {
         desk.run(&format!("echo {RECORD} | fleetctl exec db.app -- sh -c 'cat > /data/record'"));
         desk.has_record();
@@ -91,7 +92,7 @@ fn record_survives_deploys_a_failed_migration_a_move_and_destroy() {
     steps.step("a deploy of the web server loses no request", || deploy_under_load(&desk));
     steps.step("a failed migration, a wrong tag and a taken port change nothing", || {
         for (change, why) in [
-            ("s/echo migrated/exit 3;/; s/\\[TITLE\\]/[]/", "it needs version 2 of migrate.app"),
+            ("s/echo migrated/exit 3;/; s/\\[TITLE\\]/[]/", "of app has failed: migrate.app@"),
             ("s|coreos/example|&:none|", "cannot be pulled"),
             ("s/environment: .PASSWORD./ports: [8181:80]/", "port 8181 of db is taken"),
         ] {
@@ -113,23 +114,21 @@ fn record_survives_deploys_a_failed_migration_a_move_and_destroy() {
         image_with_a_volume(&cluster, &desk);
     });
     steps.step("daily-work.md", || {
-        for block in manual::blocks("daily-work.md", "daily") {
-            block.check("daily-work.md", &desk.run(&block.script)).unwrap();
-        }
+        desk.page("daily-work.md", "daily");
         desk.run("fleetctl data forget --yes notes_data; FLEETCTL_ENDPOINT=x:1 corebox --context shop ps app | grep db.app");
     });
+    steps.step("releases.md", || desk.page("releases.md", "daily"));
     steps.step("a webhook gets a test", || {
         notifications::set_up(&desk.operator, cluster.machine(1).ssh());
     });
     steps.step("data.md", || {
-        desk.page("data.md");
+        desk.page("data.md", "operator");
         desk.has_record();
     });
     steps.step("a backup, a restore and a move of the manual", || {
         desk.run("fleetctl list-machines --no-legend --full --fields machine | xargs -n 1 fleetctl undrain");
-        for (page, block) in ["data-backups.md", "data.md"].into_iter().flat_map(|page| manual::blocks(page, "data").into_iter().map(move |block| (page, block))) {
-            block.check(page, &desk.run(&block.script)).unwrap();
-        }
+        desk.page("data-backups.md", "data");
+        desk.page("data.md", "data");
         desk.has_record();
         assert_eq!(desk.run(&read("log")), "migrated\n");
         // No setting has asked for this.

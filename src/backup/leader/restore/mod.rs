@@ -71,6 +71,11 @@ pub(super) async fn run(work: &Work<'_>, state: &mut StackState, request: &Resto
     }
 
     handover::lock(work, &lock::of_stack(work.stack)).await?;
+    if let Some(number) = services::release_under_way(work).await? {
+        return refused(format!(
+            "release {number} is being deployed; wait for it, or cancel it by a rollback"
+        ));
+    }
     try_join_all(machines.iter().map(|(machine, names)| stop(work, machine, names))).await?;
     handover.saved_in =
         save_last_writes(work, state, &at_risk, (early, &handover), request).await?;

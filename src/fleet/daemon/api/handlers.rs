@@ -27,9 +27,11 @@ use fleet_api::wire::api::{
     self, AFTER, ApiError, ErrorBody, MachineConditions, MachinePage, MachineVerdict,
     MetadataPatch, NO_STORE, PageToken, Placement, StatePage, UnitPage,
 };
+use fleet_api::wire::events::printable;
 use fleet_api::wire::names::NameError;
 use fleet_api::wire::registry::{Features, JobState, MachineObject, StateObject};
 use fleet_api::wire::schedule::Schedule;
+use fleet_api::wire::service_api::AUTHOR;
 use fleet_api::wire::{UnitName, UnitOption};
 use rpc::document;
 use rpc::keys::KeysFailure;
@@ -462,6 +464,11 @@ impl ApiRequest {
     }
     fn parameters<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
         self.query.iter().filter(move |(key, _)| key == name).map(|(_, value)| value.as_str())
+    }
+
+    /// Returns the author of a change, as the client has named it.
+    pub(super) fn author(&self) -> String {
+        printable(self.parameter(AUTHOR).unwrap_or_default())
     }
 
     /// Returns a non-empty query parameter.

@@ -4,8 +4,10 @@ use crate::daemon::api::{data_handlers, handlers, service_handlers};
 use crate::daemon::cluster::Cluster;
 use crate::daemon::placements::globals_on;
 use crate::daemon::services::survey::Member;
+use crate::daemon::stacks::promises;
 use fleet_api::wire::data::Data;
 use fleet_api::wire::service_api::{Instance, Service};
+use fleet_api::wire::stack_api::StackStatus;
 use fleet_api::wire::{JobState, api};
 
 /// Entities of the API at one moment.
@@ -14,6 +16,7 @@ pub struct Inventory {
     pub machines: Vec<api::Machine>,
     pub conditions: Vec<api::MachineConditions>,
     pub services: Vec<Service>,
+    pub stacks: Vec<StackStatus>,
     pub data: Vec<Data>,
     /// Units without their options, which may have secrets.
     pub units: Vec<api::Unit>,
@@ -33,6 +36,7 @@ impl Inventory {
             machines: cluster.machines().values().map(machine).collect(),
             conditions: handlers::conditions(cluster),
             services: cluster.services().all().map(service).collect(),
+            stacks: promises::all(cluster),
             units: cluster.jobs().map(unit).collect(),
             states: cluster.states().starting_at("").map(state).collect(),
             instances: instances(cluster),

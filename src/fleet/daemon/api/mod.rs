@@ -1,7 +1,7 @@
 //! HTTP API of fleetd.
 //!
 //! ```text
-//!   socket, direct ─▶ server ─▶ routes ─┬─▶ handlers, also for services and data ─▶ view, registry
+//!   socket, direct ─▶ server ─▶ routes ─┬─▶ handlers, also for services, stacks and data ─▶ view, registry
 //!                                       └─▶ discovery
 //! ```
 //! **Not here:** the JSON types (`wire`), and the client (`client`).
@@ -11,6 +11,7 @@ pub mod direct;
 pub mod discovery;
 pub mod handlers;
 pub mod inventory;
+mod release_handlers;
 pub mod routes;
 pub mod server;
 pub mod service_handlers;

@@ -51,6 +51,13 @@ impl Default for Routes {
         let image = any(not_allowed)
             .put(async |call: Call| call.api.pin_image(&call.name, &call.request).await);
         let check = any(not_allowed).post(async |call: Call| call.api.check(&call.request).await);
+        let stack = get(async |call: Call| call.api.stack(&call.name))
+            .put(async |call: Call| call.api.commit(&call.name, &call.request).await)
+            .post(async |call: Call| call.api.cancel_release(&call.name, &call.request).await)
+            .delete(async |call: Call| call.api.forget_stack(&call.name).await);
+        let history = get(async |call: Call| call.api.stack_history(&call.name).await);
+        let texts = get(async |call: Call| call.api.released_unit(&call.name, &call.request).await)
+            .post(async |call: Call| call.api.store_text(&call.name, &call.request).await);
         let only_get = async || bad_request("only GET is supported here");
         let document = async || ApiResponse::json(&discovery::document());
         let resources = Router::new()
@@ -65,6 +72,10 @@ impl Default for Routes {
             .route("/rebalance", rebalance)
             .route("/services", get(async |call: Call| call.api.services()))
             .route("/services/{name}", service)
+            .route("/stacks", get(async |call: Call| call.api.stacks()))
+            .route("/stacks/{name}", stack)
+            .route("/stacks/{name}/history", history)
+            .route("/stacks/{name}/texts", texts)
             .route("/data", get(async |call: Call| call.api.data(&call.request)))
             .route("/data/{name}", data)
             .route("/locks/{name}", lock)

@@ -10,25 +10,25 @@ use crate::daemon::api::handlers::{
 };
 use crate::daemon::cluster::Cluster;
 use crate::daemon::data::rules::Standing;
+use crate::daemon::engine::orders::Order;
 use crate::daemon::job::Unit;
 use crate::daemon::placements::RejectReason;
-use crate::daemon::services::releases::{self, Refusal, Release};
+use crate::daemon::services::releases::{self, Intent, Refusal, Release};
 use crate::daemon::services::survey::{self, Member, Survey};
 use crate::daemon::services::{Service, runs, trial};
 use base::clock::{Clock as _, SystemClock};
-use fleet_api::wire::events::printable;
 use fleet_api::wire::service_api::{
-    self, AUTHOR, Condition, DEPLOY_TIME, Deploy, Instance, Phase, ServiceChange,
+    self, Condition, DEPLOY_TIME, Deploy, Instance, Phase, ServiceChange,
 };
 use fleet_api::wire::service_record::{Hold, ServiceRecord};
-use fleet_api::wire::{UnitHash, UnitName, UnitOption, image};
+use fleet_api::wire::{UnitName, UnitOption, image};
 use rpc::keys::KeysFailure;
 
 /// Attempts to change a record that others change too.
-const ATTEMPTS_MAX: u32 = 20;
+pub(super) const ATTEMPTS_MAX: u32 = 20;
 
 /// Time for the view to learn of the other change.
-const CONFLICT_DELAY: Duration = Duration::from_millis(50);
+pub(super) const CONFLICT_DELAY: Duration = Duration::from_millis(50);
 
 impl ApiHandler {
     pub(super) fn services(&self) -> ApiResponse {
@@ -52,7 +52,8 @@ impl ApiHandler {
         let time = request.parameter(DEPLOY_TIME).and_then(|text| text.parse::<u32>().ok());
         let time = time.map_or_else(|| SystemClock.now().as_secs(), u64::from);
         self.release(&name, request, |cluster| {
-            let mut release = releases::deploy(cluster, &unit, hold, time)?;
+            let mut release =
+                releases::deploy(cluster, &unit, &Intent { time, hold, ..Intent::default() })?;
             if is_done && unit.is(|options| options.is_job) {
                 release.record.finish();
             }
@@ -62,7 +63,7 @@ impl ApiHandler {
     }
 
     /// Checks the lines of a version.
-    async fn deployable(
+    pub(super) async fn deployable(
         &self,
         name: &UnitName,
         options: Vec<UnitOption>,
@@ -94,76 +95,55 @@ impl ApiHandler {
         request: &ApiRequest,
         make: impl Fn(&Cluster) -> Result<Release, ApiResponse>,
     ) -> HandlerResult {
-        let registry = self.registry();
         let key = name.as_str();
+        let orders = |cluster: &Cluster| {
+            let mut release = make(cluster)?;
+            if let Some(why) = trial::data_obstacle(cluster, name, &release) {
+                return Err(conflict(&why));
+            }
+            if cluster.services().get(key).is_some_and(|own| own.record == release.record) {
+                return Ok(Vec::new());
+            }
+            release.record.asked_by = request.author();
+            Ok(release.orders(cluster, name))
+        };
+
         for _ in 0..ATTEMPTS_MAX {
-            let (release, before, has_job) = self.view().read(|cluster| {
-                let before = cluster
-                    .services()
-                    .get(key)
-                    .map(|service| (service.record.clone(), service.index));
-                let release = make(cluster).and_then(|release| {
-                    let obstacle = trial::data_obstacle(cluster, name, &release);
-                    obstacle.map_or(Ok(release), |why| Err(conflict(&why)))
-                });
-                (release, before, cluster.job(key).is_some())
-            });
-            let Release { mut record, texts } = release?;
-            if before.as_ref().is_some_and(|(before, _)| *before == record) {
+            if self.write_all(&self.view().read(orders)?).await? {
                 return self.service(key);
-            }
-            record.asked_by = printable(request.parameter(AUTHOR).unwrap_or_default());
-            for unit in &texts {
-                with_retries(|| registry.save_version(key, &unit.file)).await?;
-            }
-            if let Some(unit) = texts.first().filter(|_| !has_job) {
-                with_retries(|| registry.save_unit(name, &unit.file)).await?;
-            }
-            let index = before.as_ref().map(|(_, index)| *index);
-            let is_in_doubt = AtomicBool::new(false);
-            let save = || async {
-                match registry.save_service(key, &record, index).await {
-                    Err(failure) if failure.is_conflict() => Ok(false),
-                    saved => {
-                        let is_unknown = matches!(saved, Err(KeysFailure::Unknown { .. }));
-                        is_in_doubt.fetch_or(is_unknown, Ordering::Relaxed);
-                        saved.map(|()| true)
-                    }
-                }
-            };
-            if with_retries(save).await? {
-                let forgotten = before.iter().flat_map(|(before, _)| &before.versions);
-                for version in forgotten.filter(|version| record.version_of(version.hash).is_none())
-                {
-                    self.forget_version(key, version.hash).await;
-                }
-                return self.service(key);
-            }
-            // A second rollback would go back twice.
-            if is_in_doubt.into_inner() {
-                return Err(ApiResponse::error(
-                    500,
-                    "the store may or may not have made the change; see the history",
-                ));
             }
             tokio::time::sleep(CONFLICT_DELAY).await;
         }
         Err(conflict("the service changes all the time; try again"))
     }
 
-    /// Removes the text of a version that has left the history, and its image unless another version has that.
-    async fn forget_version(&self, name: &str, hash: UnitHash) {
-        let unused = self.view().read(|cluster| {
-            let service = cluster.services().get(name)?;
-            let essence = service.units.get(&hash)?.essence;
-            let mut others = service.units.values().filter(|unit| unit.hash != hash);
-            others.all(|unit| unit.essence != essence).then_some(essence)
-        });
+    /// Writes some orders. Returns `false` if another writer has changed their record first.
+    pub(super) async fn write_all(&self, orders: &[Order]) -> Result<bool, ApiResponse> {
+        for order in orders {
+            let is_in_doubt = AtomicBool::new(false);
+            let write = || async {
+                match order.write(self.registry()).await {
+                    Err(failure) if failure.is_conflict() => Ok(false),
+                    written => {
+                        let is_unknown = matches!(written, Err(KeysFailure::Unknown { .. }));
+                        is_in_doubt.fetch_or(is_unknown, Ordering::Relaxed);
+                        written.map(|()| true)
+                    }
+                }
+            };
+            if with_retries(write).await? {
+                continue;
+            }
 
-        if let Some(essence) = unused {
-            self.registry().set_image(name, essence, None).await.ok();
+            // A second rollback would go back twice.
+            let doubt = "the store may or may not have made the change; see the history";
+            return if is_in_doubt.into_inner() {
+                Err(ApiResponse::error(500, doubt))
+            } else {
+                Ok(false)
+            };
         }
-        self.registry().remove_version(name, hash).await.ok();
+        Ok(true)
     }
 }
 
@@ -309,11 +289,7 @@ pub(super) fn entity(cluster: &Cluster, service: &Service) -> service_api::Servi
         wanted,
         healthy,
         stable: record.stable,
-        next: record
-            .rollout
-            .as_ref()
-            .filter(|member| !member.is_returning)
-            .map(|rollout| rollout.version),
+        next: record.wanted_next().map(|next| next.number),
         problem,
         patience: service.options().progress_timeout().as_secs(),
         awaits: record.rollout.iter().flat_map(|rollout| rollout.awaits.keys().cloned()).collect(),

@@ -9,6 +9,7 @@ use crate::daemon::api::service_handlers::decode;
 use crate::daemon::cluster::Cluster;
 use crate::daemon::isolation::range;
 use crate::daemon::services::{runs, trial};
+use crate::daemon::stacks::commit;
 use fleet_api::wire::events::printable;
 use fleet_api::wire::image::{self, PinRequest};
 use fleet_api::wire::lock::{self, Lock};
@@ -65,12 +66,16 @@ impl ApiHandler {
     }
 
     pub(super) async fn check(&self, request: &ApiRequest) -> HandlerResult {
-        let Trial { destroyed, kept, deployed, homes } = decode(request)?;
+        let mut asked: Trial = decode(request)?;
         let mut units = Vec::new();
-        for (name, options) in deployed {
+        for (name, options) in std::mem::take(&mut asked.deployed) {
             units.push(self.checked_unit(&UnitName::parse(&name)?, options)?);
         }
 
+        if let Some(stack) = &asked.stack {
+            let ready = self.view().read(|cluster| commit::check_ready(cluster, stack));
+            ready.map_err(|why| conflict(&format!("{stack}: {why}")))?;
+        }
         if let Some(unit) = units.iter().find(|unit| unit.is_isolated()) {
             // One machine that was rolled back must not hold up the fix of a stack that is isolated already.
             let is_known = self.view().read(|cluster| {
@@ -88,7 +93,7 @@ impl ApiHandler {
             }
         }
 
-        let tried = trial::run(self.view().read(Cluster::clone), &destroyed, &homes, &kept, &units);
+        let tried = trial::run(self.view().read(Cluster::clone), &asked, &units);
         tried.map_err(|why| conflict(&why))?;
         Ok(ApiResponse::empty(204))
     }

@@ -26,6 +26,7 @@ use crate::daemon::job::Unit;
 use crate::daemon::registry::RegistryClient;
 use crate::daemon::services::rollout::Rollouts;
 use crate::daemon::services::{Service, runs};
+use crate::daemon::stacks::rollout::StackRollouts;
 use crate::daemon::view::{ClusterView, pause_after_round};
 use base::clock::Clock;
 use fleet_api::wire::registry::{ENGINE_VERSION, LeaseObject, MachineObject};
@@ -61,6 +62,7 @@ pub struct Engine {
     held: Option<HeldLease>,
     drain: Drain,
     rollouts: Rollouts,
+    stacks: StackRollouts,
     feeder: Feeder,
     routes: Notices,
     names: Notices,
@@ -92,6 +94,7 @@ impl Engine {
             held: None,
             drain: Drain::default(),
             rollouts: Rollouts::default(),
+            stacks: StackRollouts::default(),
             feeder: Feeder::default(),
             routes: Notices::default(),
             names: Notices::default(),
@@ -165,6 +168,9 @@ impl Engine {
             return;
         }
         let Some(held) = self.ensure_lease().await else { return };
+        if let Err(failure) = self.stacks.load(&self.registry).await {
+            tracing::debug!(why = %failure, "units of a release not read; retrying");
+        }
         let Some(absent) = self.absent_machines() else { return };
         if Instant::now() < held.active_from {
             return;
@@ -201,7 +207,10 @@ impl Engine {
         if cluster.index().scheduled.keys().any(|id| !cluster.machines().contains_key(id)) {
             return Step::default();
         }
-        let mut orders = self.rollouts.next(cluster, Instant::now());
+        let mut orders = self.stacks.next(cluster);
+        if orders.is_empty() {
+            orders = self.rollouts.next(cluster, Instant::now());
+        }
         if absent == AbsentMachines::Dead {
             orders.extend(generations::orders(cluster));
         }
@@ -211,6 +220,7 @@ impl Engine {
         let step = self.drain.next(cluster, Instant::now());
         let waits = self.drain.is_active()
             || self.rollouts.is_active()
+            || cluster.stacks().rolling().next().is_some()
             || !cluster.wanting_to_move().is_empty();
         if is_checked && !waits && step.orders.is_empty() {
             self.idle_revision = Some(cluster.revision());
@@ -287,7 +297,11 @@ impl Engine {
         let lacks_networks = machines.get(&self.machine).is_some_and(|own| own.features.networks)
             && !holder.features.networks
             && has_unit(Unit::is_isolated);
+        let lacks_releases = !holder.features.releases
+            && (cluster.stacks().rolling().next().is_some()
+                || has_unit(|unit| unit.is(|options| options.stops_first)));
         [
+            lacks_releases,
             lacks_networks,
             lacks_services,
             lacks_secrets,

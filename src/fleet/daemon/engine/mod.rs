@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   lease ─▶ leader ─┬─▶ schedule ──────────────────────────────┬─▶ registry
-//!                    ├─▶ drain, rollout, generations ─▶ orders ─┤
+//!                    ├─▶ drain, rollouts, generations ▶ orders ─┤
 //!                    └─▶ feeder, grants, notices ───────────────┘
 //!   rebalance plans moves on request; collector and vanished remove garbage
 //! ```

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::daemon::cluster::Cluster;
 use crate::daemon::registry::{RegistryClient, WriteResult};
+use crate::daemon::services::Service;
 use crate::daemon::view::ClusterView;
 use rpc::document;
 use rpc::keys::Write;
@@ -66,9 +67,15 @@ impl Notices {
     }
 }
 
+/// Returns all services, but those that have handed their names and routes over to others.
+fn staying(cluster: &Cluster) -> impl Iterator<Item = &Service> {
+    let replaced: BTreeSet<_> = cluster.stacks().replaced().collect();
+    cluster.services().all().filter(move |service| !replaced.contains(service.name.as_str()))
+}
+
 /// Returns the routes of the stable versions. A version that never becomes healthy takes no requests from others.
 pub(super) fn routes(cluster: &Cluster) -> BTreeMap<String, String> {
-    let routes = cluster.services().all().filter_map(|service| {
+    let routes = staying(cluster).filter_map(|service| {
         let options = service.stable()?.service.as_ref().filter(|options| options.is_routed())?;
         Some((
             service.name.prefix().to_lowercase(),
@@ -78,9 +85,11 @@ pub(super) fn routes(cluster: &Cluster) -> BTreeMap<String, String> {
     routes.collect()
 }
 
-/// Returns the services by their `Names=`. A first version has them before it starts.
+/// Returns the services by their `Names=`. A first version has them before it starts, unless it replaces their owner.
 pub(super) fn names(cluster: &Cluster) -> BTreeMap<String, String> {
-    let names = cluster.services().all().flat_map(|service| {
+    let (proved, first): (Vec<_>, Vec<_>) =
+        staying(cluster).partition(|service| service.record.stable.is_some());
+    let names = first.into_iter().chain(proved).flat_map(|service| {
         service.names().map(|name| (name.to_owned(), service.name.prefix().to_lowercase()))
     });
     names.collect()

@@ -4,11 +4,13 @@ use std::sync::Arc;
 
 use crate::daemon::job::Unit;
 use crate::daemon::registry::{RegistryClient, WriteResult};
-use fleet_api::wire::JobState;
 use fleet_api::wire::api::MetadataChange;
 use fleet_api::wire::copies::Newest;
+use fleet_api::wire::image::Pin;
 use fleet_api::wire::registry::{DRAIN, MOVE_FAILED, Transit};
 use fleet_api::wire::service_record::ServiceRecord;
+use fleet_api::wire::stack_record::StackRecord;
+use fleet_api::wire::{JobState, UnitHash};
 
 /// Change of the registry. Orders are written one after the other, and may stop after any of them.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,7 +26,15 @@ pub enum Order {
     /// Set the desired state of a unit.
     SetState(String, JobState),
     /// Replace the record of a service, unless it was written after this index.
-    Save(String, Box<ServiceRecord>, u64),
+    Save(String, Box<ServiceRecord>, Option<u64>),
+    /// The same for the record of a stack.
+    SaveStack(String, Box<StackRecord>, Option<u64>),
+    /// Store the text of a service's version.
+    AddVersion(Arc<Unit>),
+    /// Remove it.
+    RemoveVersion(String, UnitHash),
+    /// Record or remove the image of the versions with this essence.
+    SetImage(String, UnitHash, Option<Pin>),
     /// Give the data of a scheduled unit its machine again, after `forget`.
     Settle(Arc<Unit>, String),
     /// Replace the record of some data, unless it was written after this index.
@@ -57,8 +67,16 @@ impl Order {
                 registry.save_unit(&unit.name, &unit.file).await
             }
             Self::SetState(unit, state) => registry.set_target_state(unit, *state).await,
-            Self::Save(unit, record, index) => {
-                registry.save_service(unit, record, Some(*index)).await
+            Self::Save(unit, record, index) => registry.save_service(unit, record, *index).await,
+            Self::SaveStack(stack, record, index) => {
+                let stage = record.rollout.as_ref().map(|rollout| rollout.stage);
+                tracing::debug!(%stack, ?stage, "release goes on");
+                registry.save_stack(stack, record, *index).await
+            }
+            Self::AddVersion(unit) => registry.save_version(unit.name.as_str(), &unit.file).await,
+            Self::RemoveVersion(unit, hash) => registry.remove_version(unit, *hash).await,
+            Self::SetImage(unit, essence, pin) => {
+                registry.set_image(unit, *essence, pin.as_ref()).await
             }
             Self::Settle(unit, machine) => registry.settle_data(unit, machine).await,
             Self::Record(name, record, index) => registry.save_newest(name, record, *index).await,

@@ -135,6 +135,17 @@ impl Services {
         })
     }
 
+    /// Returns the services of a stack.
+    pub fn of_stack<'a>(&'a self, stack: &'a str) -> impl Iterator<Item = &'a Service> {
+        let named = self.all().filter(move |service| service.name.prefix().ends_with(stack));
+        named.filter(move |service| service.latest().and_then(|unit| unit.stack()) == Some(stack))
+    }
+
+    /// Returns the image of a version, also before its first deploy.
+    pub fn recorded_image(&self, template: &Unit) -> Option<&Pin> {
+        self.0.get(template.name.as_str())?.images.get(&template.essence)
+    }
+
     /// Returns the service that keeps this instance.
     pub fn owner(&self, unit: &UnitName) -> Option<&Service> {
         if self.0.is_empty() {

@@ -181,13 +181,13 @@ impl Monitor {
             last = last.filter(|_| is_active && !needs_restart);
             // Docker gives the address of a container that is gone to the next one.
             let is_gone = watched.options.container.is_some() && last.is_none();
-            let list = if tracker.serves() && !(is_gone && watched.options.has_peers) {
+            let listing = if tracker.serves() && !(is_gone && watched.options.has_peers) {
                 Some(List::Healthy)
             } else {
                 let has_names = !watched.options.names.is_empty();
                 (tracker.is_last_resort() && has_names && !is_gone).then_some(List::Unhealthy)
             };
-            self.publish(watched, tracker.report(), list).await;
+            self.publish(watched, tracker.report(), listing).await;
             // Without its secrets, the agent is still trying to start it, and reports why it cannot.
             if needs_restart && self.context.secrets.has_values(&name.to_string()) {
                 tracing::warn!(unit = %name, why = tracker.report().last_failure, "unit is not healthy; restarting");

@@ -32,6 +32,11 @@ pub enum Refusal {
         "all instances would write to the data `{0}`; if they can, say so by `Instances=`, or else put `%i` into its name"
     )]
     SharedData(String),
+    #[error(
+        "the stack {stack} writes to its data `{name}`; give the data another name, or share it by `external: true` \
+         (`x-shared: true` for a path)"
+    )]
+    DataTaken { name: String, stack: String },
     #[error("it needs the service `{0}`, which is not deployed")]
     UnknownNeed(String),
     #[error("it needs {0}, whose last deploy has failed; deploy that first")]
@@ -64,7 +69,10 @@ pub enum Refusal {
     Companion { name: UnitName, peer: String },
     #[error("the name `{0}` belongs to the service {1}")]
     NameTaken(String, UnitName),
-    #[error("the service {0} has the same route; change one, or give one a `RoutePriority`")]
+    #[error(
+        "the service {0} has the same route; change one, or give one a `RoutePriority`; a stack replaces it by \
+         `--take-over`"
+    )]
     RouteTaken(UnitName),
     #[error("machines still return from version {0}; wait for that")]
     Returning(u32),

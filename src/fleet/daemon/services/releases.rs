@@ -4,19 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::daemon::cluster::Cluster;
+use crate::daemon::engine::orders::Order;
 use crate::daemon::job::Unit;
 use crate::daemon::placements::{Placements, RejectReason};
 use crate::daemon::services::Service;
 pub use crate::daemon::services::refusal::Refusal;
 use crate::daemon::services::rollout::group;
 use crate::daemon::services::survey::{self, Member};
+use crate::daemon::stacks::sharing;
 use base::route::Route;
 use fleet_api::wire::isolation::docker_network;
 use fleet_api::wire::service::INSTANCES_MAX;
 use fleet_api::wire::service_api::{Condition, ServiceChange};
 use fleet_api::wire::service_record::{Hold, ServiceRecord};
-use fleet_api::wire::stack::STACK_KEY;
-use fleet_api::wire::{JobState, ServiceOptions};
+use fleet_api::wire::{JobState, ServiceOptions, UnitName};
 
 /// New record of a service, and the texts that it needs.
 #[derive(Debug)]
@@ -41,66 +42,158 @@ impl Release {
         }
         self
     }
+
+    /// Returns its writes: the texts, the record, and then the removal of the versions that have left the history.
+    pub fn orders(self, cluster: &Cluster, name: &UnitName) -> Vec<Order> {
+        let Self { record, texts } = self;
+        let service = cluster.services().get(name.as_str());
+        let template = texts.first().filter(|_| cluster.job(name.as_str()).is_none());
+        let forgotten = service.map_or_default(|service| forgotten(service, &record, &texts));
+
+        let mut orders: Vec<_> = texts.iter().cloned().map(Order::AddVersion).collect();
+        orders.extend(template.cloned().map(Order::SetFile));
+        orders.push(Order::Save(name.to_string(), Box::new(record), service.map(|it| it.index)));
+        orders.extend(forgotten);
+        orders
+    }
+}
+
+/// Removes the texts that a new record does not name, and their images unless another version has those.
+fn forgotten(service: &Service, record: &ServiceRecord, added: &[Arc<Unit>]) -> Vec<Order> {
+    let name = || service.name.to_string();
+    let (kept, gone): (Vec<_>, Vec<_>) =
+        service.units.values().partition(|unit| record.version_of(unit.hash).is_some());
+    let was_known = |unit: &&Arc<Unit>| service.record.version_of(unit.hash).is_some();
+
+    let mut orders = Vec::new();
+    for unit in gone.into_iter().filter(was_known) {
+        if kept.iter().copied().chain(added).all(|other| other.essence != unit.essence) {
+            orders.push(Order::SetImage(name(), unit.essence, None));
+        }
+        orders.push(Order::RemoveVersion(name(), unit.hash));
+    }
+    orders
+}
+
+/// Circumstances of a deploy.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Intent<'a> {
+    /// Unix time of its version.
+    pub time: u64,
+    pub hold: Option<Hold>,
+    pub direction: Direction,
+    /// Services that go once this one is healthy. It may take their names and routes.
+    pub replaced: &'a [String],
+    /// Data that other stacks may write to as well. `None` stands for any.
+    pub shared: Option<&'a BTreeSet<String>>,
+    /// Number of instances of a new service, in place of that in its file.
+    pub instances: Option<u32>,
+}
+
+/// Kind of a deploy.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Direction {
+    #[default]
+    Forward,
+    /// The file has run before. It gets its earlier number, a job does not run again, and a stopped service stays so.
+    Back,
 }
 
 /// Begins to deploy a template or a global unit. The file that is being deployed, or is stable, changes nothing.
 pub fn deploy(
     cluster: &Cluster,
     unit: &Arc<Unit>,
-    hold: Option<Hold>,
-    time: u64,
+    intent: &Intent<'_>,
 ) -> Result<Release, Refusal> {
-    let wanted = check_file(cluster, unit)?;
+    check_file(cluster, unit, intent.replaced)?;
     let service = cluster.services().get(unit.name.as_str());
     let Release { mut record, mut texts } = service.map_or_else(
-        || adopted(cluster, unit, time),
+        || adopted(cluster, unit, intent.time),
         |service| Release::of(service.record.clone()),
     );
-    record.resume();
+    let goes_back = intent.direction == Direction::Back;
+    if !goes_back {
+        record.resume();
+    }
     let current = record.next().or(record.stable());
     if current.is_some_and(|version| version.hash == unit.hash && version.failure.is_empty()) {
         record.has_returned = false;
         return Ok(Release { record, texts });
     }
+
     check_idle(&record)?;
-    check_route(cluster, unit, service)?;
+    check_successor(cluster, (unit, service), intent)?;
     let stable = service.and_then(Service::stable);
-    let is_job = unit.is(|options| options.is_job);
-    if record.stable.is_some() && is_job != service.is_some_and(Service::is_job) {
-        return Err(Refusal::OtherKind);
-    }
-    let joins_all = !unit.is_isolated() && docker_network(&unit.file).is_none();
-    if joins_all
-        && stable
-            .is_some_and(|it| it.is_isolated() && it.file.values("Unit", STACK_KEY).count() > 0)
-    {
-        return Err(Refusal::EndsIsolation);
-    }
-    check_hold(unit, stable, hold, &record)?;
+    check_hold(unit, stable, intent.hold, &record)?;
     let is_same = stable.is_some_and(|stable| stable.essence == unit.essence);
-    let hold = hold.filter(|_| !is_same);
-    let awaits = awaited(cluster, unit)?;
-    let number = record.add(unit.hash, time);
-    record.begin(number, hold);
+    let awaits = awaited(cluster, unit, intent.direction)?;
+
+    let earlier = record.versions.iter().rfind(|it| it.hash == unit.hash && it.failure.is_empty());
+    let earlier = earlier.filter(|_| goes_back).map(|version| version.number);
+    let number = earlier.unwrap_or_else(|| record.add(unit.hash, intent.time));
+    record.begin(number, intent.hold.filter(|_| !is_same));
     record.rollout.iter_mut().for_each(|rollout| rollout.awaits.clone_from(&awaits));
-    // `scale` holds until the file names another number.
-    let before = stable.and_then(|stable| stable.service.as_ref()?.instances);
-    let is_counted = !unit.requirements.global && !is_job;
-    let first = (record.stable.is_none() && is_counted).then(|| wanted.unwrap_or(1));
-    if let Some(count) = first.or(wanted.filter(|_| wanted != before)) {
-        record.instances = record.instances.max(count);
-        record.rollout.iter_mut().for_each(|rollout| rollout.instances_after = Some(count));
-    }
-    if is_counted && record.instances == 0 && record.stable.is_some() && !is_same {
-        return Err(Refusal::NoInstances);
+    texts.push(unit.clone());
+
+    if unit.is(|options| options.is_job) {
+        if goes_back {
+            record.finish();
+        }
+    } else if !unit.requirements.global {
+        count_instances(&mut record, (unit, stable), intent.instances);
+        if record.instances == 0 && record.stable.is_some() && !is_same && !goes_back {
+            return Err(Refusal::NoInstances);
+        }
     }
     // Instances that share data do so already, or the file says how many.
     if stable.is_none_or(|stable| shared_data(stable).is_none()) {
         check_writers(unit, record.instances)?;
     }
     check_rollout(cluster, unit, &record)?;
-    texts.push(unit.clone());
     Ok(Release { record, texts })
+}
+
+/// Refuses a version that cannot follow the stable one, or that takes what another service has.
+fn check_successor(
+    cluster: &Cluster,
+    (unit, service): (&Unit, Option<&Service>),
+    intent: &Intent<'_>,
+) -> Result<(), Refusal> {
+    check_route(cluster, (unit, service), intent.replaced)?;
+    if let Some(shared) = intent.shared
+        && let Some((name, stack)) = sharing::other_writer(cluster, unit, shared)
+    {
+        return Err(Refusal::DataTaken { name, stack });
+    }
+
+    let Some(stable) = service.and_then(Service::stable) else { return Ok(()) };
+    if unit.is(|options| options.is_job) != stable.is(|options| options.is_job) {
+        return Err(Refusal::OtherKind);
+    }
+    let joins_all = !unit.is_isolated() && docker_network(&unit.file).is_none();
+    if joins_all && stable.is_isolated() && stable.stack().is_some() {
+        return Err(Refusal::EndsIsolation);
+    }
+    Ok(())
+}
+
+/// Gives a deploy its number of instances. `scale` holds until the file names another one.
+fn count_instances(
+    record: &mut ServiceRecord,
+    (unit, stable): (&Unit, Option<&Arc<Unit>>),
+    when_new: Option<u32>,
+) {
+    let declared = |unit: &Unit| unit.service.as_ref()?.instances;
+    let count = if record.stable.is_none() {
+        Some(when_new.or(declared(unit)).unwrap_or(1))
+    } else {
+        declared(unit).filter(|count| Some(*count) != stable.and_then(|old| declared(old)))
+    };
+
+    if let Some(count) = count.filter(|_| record.stopped.is_none()) {
+        record.instances = record.instances.max(count);
+        record.rollout.iter_mut().for_each(|rollout| rollout.instances_after = Some(count));
+    }
 }
 
 fn check_hold(
@@ -132,13 +225,23 @@ fn check_writers(template: &Unit, count: u32) -> Result<(), Refusal> {
 }
 
 /// Returns the deploys of the services that a unit needs. They have begun earlier, so none waits in a circle.
-fn awaited(cluster: &Cluster, unit: &Unit) -> Result<BTreeMap<String, u32>, Refusal> {
+/// The way back is open whatever has become of them.
+fn awaited(
+    cluster: &Cluster,
+    unit: &Unit,
+    direction: Direction,
+) -> Result<BTreeMap<String, u32>, Refusal> {
     let mut all = BTreeMap::new();
     for name in unit.service.iter().flat_map(|options| &options.after) {
         let other = cluster.services().named(name).filter(|other| other.name != unit.name);
-        let Service { name, record, .. } =
-            other.ok_or_else(|| Refusal::UnknownNeed(name.clone()))?;
-        if record.has_returned || record.next().or(record.stable()).is_none() {
+        let Some(Service { name, record, .. }) = other else {
+            if direction == Direction::Back {
+                continue;
+            }
+            return Err(Refusal::UnknownNeed(name.clone()));
+        };
+        let has_failed = record.has_returned || record.next().or(record.stable()).is_none();
+        if has_failed && direction == Direction::Forward {
             return Err(Refusal::FailedNeed(name.clone()));
         }
         let next = record.next().filter(|next| next.failure.is_empty());
@@ -196,8 +299,8 @@ pub fn change(
         {
             return Err(Refusal::GlobalScale);
         }
-        ServiceChange::Stop => stop(&mut record),
-        ServiceChange::Scale(0) if has_schedule => stop(&mut record),
+        ServiceChange::Stop => record.stop(),
+        ServiceChange::Scale(0) if has_schedule => record.stop(),
         ServiceChange::Start if record.stopped.is_some() || service.is_job() => record.resume(),
         ServiceChange::Start if record.instances > 0 => {}
         ServiceChange::Start => {
@@ -248,12 +351,6 @@ pub fn change(
         ServiceChange::Rollback(number) => return_to(cluster, service, number, &mut record)?,
     }
     Ok(Release::of(record))
-}
-
-fn stop(record: &mut ServiceRecord) {
-    record.cancel("cancelled by stop");
-    let count = std::mem::take(&mut record.instances);
-    record.stopped.get_or_insert(count);
 }
 
 /// Deploys the stable version of a job once more, or the last one if none has succeeded.
@@ -311,7 +408,11 @@ fn return_to(
 }
 
 /// Refuses the route of another service, unless the running version has it already.
-fn check_route(cluster: &Cluster, unit: &Unit, own: Option<&Service>) -> Result<(), Refusal> {
+fn check_route(
+    cluster: &Cluster,
+    (unit, own): (&Unit, Option<&Service>),
+    replaced: &[String],
+) -> Result<(), Refusal> {
     let route = |unit: &Unit| {
         let frontend = &unit.service.as_ref()?.frontend;
         Some((frontend.priority, Route::parse(&frontend.route).ok()?))
@@ -320,8 +421,7 @@ fn check_route(cluster: &Cluster, unit: &Unit, own: Option<&Service>) -> Result<
     let old = own.and_then(Service::stable).and_then(|stable| route(stable));
     let clash =
         |one: &(i64, Route), other: &(i64, Route)| one.0 == other.0 && one.1.clashes(&other.1);
-    let mut others = cluster.services().all().filter(|other| other.name != unit.name);
-    let taker = others.find(|other| {
+    let taker = rivals(cluster, unit, replaced).find(|other| {
         let versions = [other.stable(), other.next()].into_iter().flatten();
         let mut routes = versions.filter_map(|version| route(version));
         routes
@@ -330,8 +430,21 @@ fn check_route(cluster: &Cluster, unit: &Unit, own: Option<&Service>) -> Result<
     taker.map_or(Ok(()), |other| Err(Refusal::RouteTaken(other.name.clone())))
 }
 
-/// Returns the number of instances in a file that can be deployed.
-fn check_file(cluster: &Cluster, unit: &Unit) -> Result<Option<u32>, Refusal> {
+/// Returns the services whose names and routes a unit may not have.
+fn rivals<'a>(
+    cluster: &'a Cluster,
+    unit: &Unit,
+    replaced: &[String],
+) -> impl Iterator<Item = &'a Service> {
+    let is_replaced = |name: &UnitName| replaced.iter().any(|own| own == name.as_str());
+    cluster
+        .services()
+        .all()
+        .filter(move |other| other.name != unit.name && !is_replaced(&other.name))
+}
+
+/// Refuses a file that cannot be deployed.
+fn check_file(cluster: &Cluster, unit: &Unit, replaced: &[String]) -> Result<(), Refusal> {
     let name = &unit.name;
     let prefix = unit.name.prefix();
     let options = unit.service.as_ref().ok_or_else(|| Refusal::NoSection(name.clone()))?;
@@ -341,8 +454,7 @@ fn check_file(cluster: &Cluster, unit: &Unit) -> Result<Option<u32>, Refusal> {
     if let Some(peer) = unit.requirements.peers.iter().find(|peer| peer.contains("@.")) {
         return Err(Refusal::Companion { name: name.clone(), peer: peer.clone() });
     }
-    let mut others = cluster.services().all().filter(|other| other.name != *name);
-    let taken = others.find_map(|other| {
+    let taken = rivals(cluster, unit, replaced).find_map(|other| {
         let own = other.name.prefix();
         let is_wanted = |name: &&str| {
             name.eq_ignore_ascii_case(prefix) || options.names.contains(&name.to_lowercase())
@@ -350,10 +462,11 @@ fn check_file(cluster: &Cluster, unit: &Unit) -> Result<Option<u32>, Refusal> {
         let name = other.names().chain([own]).find(is_wanted)?;
         Some(Refusal::NameTaken(name.to_owned(), other.name.clone()))
     });
-    taken.map_or(Ok(options.instances), Err)
+    taken.map_or(Ok(()), Err)
 }
 
-fn check_idle(record: &ServiceRecord) -> Result<(), Refusal> {
+/// Refuses a service with a deploy under way.
+pub fn check_idle(record: &ServiceRecord) -> Result<(), Refusal> {
     match &record.rollout {
         None => Ok(()),
         Some(rollout) if rollout.is_returning => Err(Refusal::Returning(rollout.version)),
@@ -372,9 +485,10 @@ fn adopted(cluster: &Cluster, unit: &Arc<Unit>, time: u64) -> Release {
         global.and_then(|job| job.unit.as_ref()).or(instances.first().map(|member| member.unit));
     let mut record = ServiceRecord::default();
     let Some(running) = running else { return Release::of(record) };
+    let template = Unit::with_hash(unit.name.clone(), running.file.clone(), running.hash);
     record.stable = Some(record.add(running.hash, time));
     record.instances = u32::try_from(instances.len()).unwrap_or(INSTANCES_MAX);
-    Release { record, texts: vec![running.clone()] }
+    Release { record, texts: vec![Arc::new(template)] }
 }
 
 /// Checks that `count` instances fit the cluster: instead of the present ones, or beside them for blue-green.
@@ -449,7 +563,9 @@ mod tests {
         let refusal = |text: &str, hold| {
             let file = Arc::new(UnitFile::parse(text).unwrap());
             let unit = Arc::new(Unit::new("shop@.service".parse().unwrap(), file));
-            deploy(&Cluster::default(), &unit, hold, 0).unwrap_err().to_string()
+            deploy(&Cluster::default(), &unit, &Intent { hold, ..Intent::default() })
+                .unwrap_err()
+                .to_string()
         };
         let two = "[X-Service]\nInstances=2";
         assert_eq!(

@@ -137,7 +137,7 @@ fn end_of_wait(cluster: &Cluster, service: &Service) -> Option<Order> {
 pub fn edit(service: &Service, how: impl FnOnce(&mut ServiceRecord)) -> Order {
     let mut record = service.record.clone();
     how(&mut record);
-    Order::Save(service.name.to_string(), Box::new(record), service.index)
+    Order::Save(service.name.to_string(), Box::new(record), Some(service.index))
 }
 
 /// Returns an instance of a template with its companions.
@@ -385,8 +385,8 @@ impl<'a> Step<'a, '_> {
         let crowds = Crowds::of(self.survey);
         let requested = self.cluster.moves().get(old.unit.name.as_str());
         if let Some(machine) = self.place(template, number, &crowds, requested) {
-            // Another instance has a lease of its own, and would run beside the old one.
-            return if template.requirements.fence {
+            // Another instance would run beside the old one. A fence does not prevent that: it has a lease of its own.
+            return if template.requirements.fence || template.is(|options| options.stops_first) {
                 self.removal(old)
             } else {
                 vec![create(template, number, machine)]

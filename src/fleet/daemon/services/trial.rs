@@ -7,23 +7,22 @@ use crate::daemon::cluster::Cluster;
 use crate::daemon::data::rules::Standing;
 use crate::daemon::job::Unit;
 use crate::daemon::placements::{Placements, RejectReason};
-use crate::daemon::services::releases::{self, Release};
+use crate::daemon::services::releases::{self, Direction, Intent, Release};
 use crate::daemon::services::survey;
 use fleet_api::wire::copies::Newest;
 use fleet_api::wire::data::Home;
 use fleet_api::wire::registry::{JobObject, UnitObject};
+use fleet_api::wire::service_api::Trial;
 use fleet_api::wire::{JobState, Key, UnitName};
 
 /// Returns the first refusal, with the name of its service.
 ///
 /// A deploy is submitted while the earlier ones have only begun, and runs after them. So it has to fit both times.
-pub fn run(
-    mut cluster: Cluster,
-    destroyed: &[String],
-    homes: &BTreeMap<String, String>,
-    kept: &[String],
-    units: &[Arc<Unit>],
-) -> Result<(), String> {
+pub fn run(mut cluster: Cluster, trial: &Trial, units: &[Arc<Unit>]) -> Result<(), String> {
+    let Trial { destroyed, kept, homes, replaced, shared, goes_back, .. } = trial;
+    let direction = if *goes_back { Direction::Back } else { Direction::Forward };
+    let intent = Intent { direction, replaced, shared: shared.as_ref(), ..Intent::default() };
+
     for name in destroyed.iter().filter_map(|name| UnitName::parse(name).ok()) {
         remove_instances(&mut cluster, &name);
         cluster.assume(&Key::JobObject(name.to_string()), None);
@@ -34,14 +33,14 @@ pub fn run(
 
     for name in kept {
         if let Some(unit) = cluster.services().get(name).and_then(|own| own.latest()).cloned() {
-            begin(&mut cluster, &unit)?;
+            begin(&mut cluster, &unit, &intent)?;
         }
     }
 
     let mut finished = cluster.clone();
     for unit in units {
-        begin(&mut cluster, unit)?;
-        let release = begin(&mut finished, unit)?;
+        begin(&mut cluster, unit, &intent)?;
+        let release = begin(&mut finished, unit, &intent)?;
         finish(&mut finished, unit, release);
     }
     Ok(())
@@ -91,10 +90,10 @@ fn settle(cluster: &mut Cluster, homes: &BTreeMap<String, String>) -> Result<(),
     Ok(())
 }
 
-fn begin(cluster: &mut Cluster, unit: &Arc<Unit>) -> Result<Release, String> {
+fn begin(cluster: &mut Cluster, unit: &Arc<Unit>, intent: &Intent<'_>) -> Result<Release, String> {
     let name = &unit.name;
     let release =
-        releases::deploy(cluster, unit, None, 0).map_err(|why| format!("{name}: {why}"))?;
+        releases::deploy(cluster, unit, intent).map_err(|why| format!("{name}: {why}"))?;
     if let Some(why) = data_obstacle(cluster, name, &release) {
         return Err(format!("{name}: {why}"));
     }

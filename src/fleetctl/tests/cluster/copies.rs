@@ -196,7 +196,7 @@ async fn plan_names_restarts_and_the_data_that_is_left_behind() {
     let (exit, said) = sites.deploy("--plan", &renamed).await;
     let left = "the data `shop_one` is left behind on m1.../10.0.0.1, by db.shop@.service";
     let expected = format!(
-        "db.shop@.service restarts\nweb.shop@.service is new\n\
+        "db.shop@.service restarts\n  data: shop_one becomes shop_two\nweb.shop@.service is new\n\
          The data `shop_two` is new, and starts empty\nWARNING: {left}\n"
     );
     assert_eq!((exit, said, sites.start_count()), (0, expected, 1));
@@ -207,7 +207,7 @@ async fn plan_names_restarts_and_the_data_that_is_left_behind() {
         "stays as it is\nThe data `shop_one` is kept on m1",
     );
     expect(sites.deploy("--yes", &renamed).await, 0, left);
-    expect(sites.fleetctl("rollback db.shop").await, 0, "`shop_two` is left behind");
+    expect(sites.fleetctl("rollback --yes db.shop").await, 0, "`shop_two` is left behind");
 }
 
 #[tokio::test(start_paused = true)]

@@ -189,7 +189,7 @@ async fn stack_migrates_once_for_each_version_and_stops_at_a_failure() {
             "broken",
             "",
             (1, [1, 2, 3]),
-            "it needs version 2 of migrate.shop@.service, which is given up",
+            "Version 2 is given up: release 2 has failed",
         ),
         ("deploy --prune", "app:2", "up", "", (0, [1, 3, 6]), "Destroyed old.shop@.service"),
     ] {

@@ -1,148 +1,236 @@
-//! A deploy that stops after any of its steps is completed by the same command.
+//! A release whose client or leader dies at any point leaves its stack wholly old or wholly new.
 
-use super::copies::{DB, expect};
+use std::collections::BTreeSet;
+
+use http::Method;
+use parking_lot::Mutex;
+
+use super::copies::expect;
 use super::networks::with_flannel;
+use super::releases::{data, label, plain, problems, record, running, settle};
 use super::sites::Sites;
 use super::*;
-use crate::stack::compose_files::Disk;
-use fleet_api::wire::image::essence;
-use fleet_api::wire::service_api::{Deploy, Service};
-use stacks::apply::{Observer, apply};
-use stacks::compose;
-use stacks::error::StackError;
-use stacks::gather::{Sources, Survey};
-use stacks::plan::{Step, plan};
-use stacks::progress::{Progress, Report, Warning};
+use base::random::Random;
 
-const WEB: &str = "web: {image: db, depends_on: [db], deploy: {replicas: 2}, \
-                   x-service: {HealthyAfter: 1s}, networks: {default: {aliases: [shop]}}}";
+/// What runs: the services, each with its `V` and whether it is isolated.
+type Running = BTreeSet<String>;
 
-/// Waits for each rollout, and prints nothing.
-struct Silent(FleetClient);
-
-impl Report for Silent {
-    fn progress(&mut self, _: Progress<'_>) {}
-
-    fn warn(&mut self, _: Warning<'_>) {}
+/// A command on a stack with some releases.
+struct Case {
+    releases: Vec<String>,
+    /// It has `FILE` for a file with the `services`.
+    command: &'static str,
+    services: String,
+    /// What runs afterwards.
+    result: &'static str,
 }
 
-impl Observer for Silent {
-    type Error = StackError;
-
-    async fn follow(&mut self, Service { name, patience, .. }: Service) -> Result<(), StackError> {
-        let rollout = async {
-            while self.0.service(&name).await.unwrap().unwrap().next.is_some() {
-                tokio::time::sleep(Duration::from_secs(1)).await;
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(patience), rollout).await.unwrap();
-        Ok(())
-    }
-
-    fn fail(&mut self, error: StackError) -> StackError {
-        error
+impl Case {
+    async fn prepare(&self) -> (Sites, String, Running) {
+        let sites = with_flannel(2).await;
+        for services in &self.releases {
+            expect(sites.deploy("--prune", services).await, 0, "runs version");
+        }
+        let command = self.command.replace("FILE", &sites.compose_file(&self.services));
+        (sites, command, self.result.split(", ").map(str::to_owned).collect())
     }
 }
 
-/// Takes the first steps of `deploy --prune`. Returns `false` if it has no further one.
-async fn take_steps(sites: &Sites, services: &str, isolates: bool, count: usize) -> bool {
-    let (cluster, _tasks) = sites.node().as_cluster().await;
-    let paths = vec![sites.compose_file(services)];
-    let request = compose::Request { paths, isolates: Some(isolates), ..Default::default() };
-    let (sources, mut silent) = (Sources::new(Disk), Silent(cluster.fleet.clone()));
-
-    let work = async {
-        let survey = Survey::of(&cluster, (&sources, &request), true, &mut silent).await?;
-        let facts = survey.find_images(&cluster, &sources, &mut silent).await?;
-        let steps = plan(&facts, true);
-        apply(&cluster, &steps[..count], &mut silent).await.map(|()| count < steps.len())
+fn cases() -> [Case; 5] {
+    let first = [data("db", 1), plain("old", 1), plain("web", 1)].join(", ");
+    let second = [data("db", 2), plain("new", 2), plain("web", 2)].join(", ");
+    let broken = plain("broken", 2).replace("image: db", "image: db, depends_on: [web]");
+    let failing = [data("db", 1), plain("web", 2), broken].join(", ");
+    let case = |releases: &[&String], command, services: &String, result| Case {
+        releases: releases.iter().copied().cloned().collect(),
+        command,
+        services: services.clone(),
+        result,
     };
-    Box::pin(sites.during(work)).await.unwrap()
+    [
+        case(&[], "deploy FILE", &first, "db=1, old=1, web=1"),
+        case(&[&first], "deploy --prune FILE", &second, "db=2, new=2, web=2"),
+        case(&[&first], "deploy --prune FILE", &failing, "db=1, old=1, web=1"),
+        case(
+            &[&first],
+            "deploy --isolate FILE",
+            &first,
+            "db=1 isolated, old=1 isolated, web=1 isolated",
+        ),
+        case(&[&first, &second], "corebox rollback shop 1", &first, "db=1, old=1, web=1"),
+    ]
 }
 
-/// Returns all units, each service with its file, image and instances, and the data that has a machine.
-async fn state_of(sites: &Sites) -> Vec<String> {
+/// Each start of the database finds the files of the one before.
+fn check_data(sites: &Sites) {
+    let starts = sites.starts.lock().clone();
+    assert!(starts.windows(2).all(|pair| pair[1].found == Some(pair[0].written)), "{starts:?}");
+}
+
+/// Returns a rule that kills a command at the first request which may write, and at which no earlier run has died.
+fn at_next_request(
+    fatal: &Arc<Mutex<BTreeSet<(String, usize)>>>,
+) -> impl Fn(&Method, &str) -> bool + use<> {
+    let (fatal, counts) = (fatal.clone(), Mutex::new(BTreeMap::<_, usize>::new()));
+    move |method, path| {
+        // The jobs before a deploy have random names.
+        let request = format!("{method} {}", path.split("@x").next().unwrap());
+        let count = *counts.lock().entry(request.clone()).and_modify(|it| *it += 1).or_default();
+        method != Method::GET && fatal.lock().insert((request, count))
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_may_die_after_each_request() {
+    for case in cases() {
+        let (sites, command, after) = case.prepare().await;
+        let (before, fatal) = (running(&sites), Arc::default());
+
+        while !sites.killed_at(at_next_request(&fatal), &command).await {
+            settle(&sites, "shop").await;
+            let now = running(&sites);
+            assert!(now == before || now == after, "{command}: {now:?} after {fatal:?}");
+            assert_eq!(problems(&sites).await, [""; 0], "{command}: after {fatal:?}");
+        }
+        assert_eq!(running(&sites), after, "{command}");
+        assert!(fatal.lock().contains(&("PUT /fleet/v1/stacks/shop".to_owned(), 0)), "{fatal:?}");
+        check_data(&sites);
+    }
+}
+
+/// Waits for so many writes of the stack's record and those of its services. Returns `false` if the release ends first.
+async fn await_steps(sites: &Sites, count: usize) -> bool {
+    let nodes = sites.all.iter().filter_map(|site| site.node.as_ref());
+    let view = nodes.max_by_key(|node| node.live()).unwrap().daemon.api().view();
+    let progress = || {
+        view.read(|seen| {
+            let indexes: Vec<_> = seen.services().all().map(|service| service.index).collect();
+            (seen.stacks().index_of("shop"), indexes)
+        })
+    };
+    let is_rolling = || view.read(|seen| seen.stacks().rolling().next().is_some());
+
+    let watch = async {
+        let (mut last, mut steps) = (progress(), 0);
+        while steps < count && is_rolling() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+            steps += usize::from(std::mem::replace(&mut last, progress()) != last);
+        }
+        steps == count
+    };
+    sites.during(tokio::time::timeout(Duration::from_mins(20), watch)).await.unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_may_die_after_each_step() {
+    for case in cases() {
+        let (mut sites, command, after) = case.prepare().await;
+        sites.killed_at_commit(&command).await;
+
+        let mut steps = 0;
+        while await_steps(&sites, 1).await {
+            sites.restart_leader().await;
+            steps += 1;
+        }
+        settle(&sites, "shop").await;
+        assert!(steps > 5, "{command} has only {steps} steps");
+        assert_eq!(running(&sites), after, "{command}");
+        assert_eq!(problems(&sites).await, [""; 0], "{command}");
+        check_data(&sites);
+    }
+}
+
+/// Draws the services of a release. The database may have another name, and one service may be broken.
+fn draw(random: &Random, version: u32) -> String {
+    let own = || if random.one_in(3) { 0 } else { version };
+    let database = if random.one_in(6) { "pg" } else { "db" };
+    let mut all = vec![data(database, own()), plain("web", own()), plain("worker", own())];
+    all.extend(random.one_in(3).then(|| plain("extra", version)));
+    if random.one_in(3) {
+        let at = usize::try_from(random.below(all.len() as u64)).unwrap();
+        all[at] = all[at].replace("image: db", "image: db, command: broken");
+    }
+    all.join(", ")
+}
+
+/// Returns what runs if the stable release, or else the last one, is whole.
+async fn promised(sites: &Sites) -> Vec<Running> {
     let (cluster, _tasks) = sites.node().as_cluster().await;
-    let mut lines = vec![format!("{} units", cluster.units().await.unwrap().len())];
-    for member in cluster.members("shop").await.unwrap() {
-        let Service { name, wanted, healthy, phase, images, .. } = &member.service;
-        let image = &images[&essence(&member.file).to_string()].reference;
-        lines.push(format!("{name} {} {image} {healthy}/{wanted} {phase:?}", member.file.hash()));
-    }
-
-    let data = cluster.data().await.unwrap().into_iter();
-    lines.extend(data.filter(|data| !data.machine.is_empty()).map(|data| data.name));
-    lines
-}
-
-/// Stops a deploy after each step in turn. Returns the number of its steps.
-async fn stop_after_each_step(before: Option<&str>, after: &str, isolates: bool) -> usize {
-    let mut uninterrupted = None;
-    let mut count = 0;
-    loop {
-        let sites = with_flannel(3).await;
-        if let Some(before) = before {
-            expect(sites.deploy("", before).await, 0, "runs version 1");
+    let history = cluster.history("shop").await.unwrap();
+    let mut all = Vec::new();
+    for release in history.record.stable().into_iter().chain(history.record.releases.last()) {
+        let mut whole = Running::new();
+        for own in &history.contents_of(release).unwrap().services {
+            let service = cluster.earlier_version("shop", (&own.unit, own.hash)).await;
+            whole.insert(label(&own.unit, &service.unwrap().unwrap().file));
         }
+        all.push(whole);
+    }
+    all
+}
 
-        let has_more = take_steps(&sites, after, isolates, count).await;
-        let flags = format!("--prune --isolate={isolates}");
-        expect(sites.deploy(&flags, after).await, 0, "instances are healthy");
-        let state = state_of(&sites).await;
-        assert_eq!(
-            uninterrupted.get_or_insert_with(|| state.clone()),
-            &state,
-            "after {count} steps"
-        );
+#[tokio::test(start_paused = true)]
+async fn stack_is_whole_or_named_and_has_its_data_for_itself() {
+    let (mut named, mut refused, mut returned) = (0, 0, 0);
+    for seed in 0..3 {
+        let (random, mut sites) = (Random::seeded(seed), with_flannel(2).await);
+        let mut steps = vec![format!("seed {seed}")];
+        expect(sites.deploy("", &data("db", 0)).await, 0, "runs version 1");
 
-        let starts = sites.starts.lock().clone();
-        let own: Vec<_> = starts.iter().filter(|start| start.name == "shop_one").collect();
-        assert!(own.windows(2).all(|pair| pair[1].found == Some(pair[0].written)), "{starts:?}");
-        if !has_more {
-            return count;
+        for version in 1..=14 {
+            let (before, last) = (running(&sites), record(&sites, "shop").await.releases.pop());
+            let services = draw(&random, version);
+            let file = sites.compose_file(&services);
+            let command = match random.below(8) {
+                0 | 1 => "corebox rollback --yes shop".to_owned(),
+                2 => format!("deploy --prune --yes --isolate={} {file}", random.one_in(2)),
+                3 => {
+                    let text = "volumes: {one: {name: shop_one}}\nservices: {db: {image: db, volumes: [one:/data]}}";
+                    let file = sites.node().file("other.yaml", text);
+                    expect(
+                        sites.fleetctl(&format!("deploy --name other {file}")).await,
+                        1,
+                        "the stack shop writes",
+                    );
+                    refused += 1;
+                    continue;
+                }
+                _ => format!("deploy --prune --yes {file}"),
+            };
+
+            let left = Mutex::new(random.between(2, 25));
+            let is_last = move |method: &Method, _: &str| {
+                let mut left = left.lock();
+                *left = left.saturating_sub((method != Method::GET).into());
+                *left == 0
+            };
+            sites.killed_at(is_last, &command).await;
+            if random.one_in(2) {
+                await_steps(&sites, usize::try_from(random.below(12)).unwrap()).await;
+                sites.restart_leader().await;
+                sites.pass(1).await;
+            }
+            if random.one_in(6) {
+                sites.node().ask("POST", "/fleet/v1/stacks/shop", "").await;
+            }
+            settle(&sites, "shop").await;
+
+            let (now, told) = (running(&sites), problems(&sites).await);
+            steps.push(format!("{command}\n  {services}\n  {now:?} {told:?}"));
+            let ended = record(&sites, "shop").await.releases.pop();
+            let has_failed = ended != last && ended.is_some_and(|it| !it.failure.is_empty());
+            let is_whole = now == before || promised(&sites).await.contains(&now);
+            assert!(is_whole || !told.is_empty(), "{}", steps.join("\n"));
+
+            // Only a database that has become healthy keeps a stack from returning.
+            let is_database = |it: &&String| it.starts_with("db") || it.starts_with("pg");
+            let has_same_database =
+                now.iter().filter(is_database).eq(before.iter().filter(is_database));
+            assert!(!has_failed || !has_same_database || now == before, "{}", steps.join("\n"));
+            named += usize::from(!told.is_empty());
+            returned += usize::from(has_failed && now == before);
         }
-        count += 1;
+        check_data(&sites);
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn first_deploy_is_completed() {
-    assert_eq!(stop_after_each_step(None, &format!("{DB}, {WEB}"), false).await, 6);
-}
-
-#[tokio::test(start_paused = true)]
-async fn deploy_that_renames_changes_and_prunes_services_is_completed() {
-    let before = format!("{DB}, {WEB}, old: {{image: db, x-service: {{HealthyAfter: 1s}}}}");
-    let after = format!("{}, {}", DB.replace("1s", "2s"), WEB.replace("web:", "site:"));
-    assert_eq!(stop_after_each_step(Some(&before), &after, false).await, 8);
-}
-
-#[tokio::test(start_paused = true)]
-async fn change_of_the_isolation_is_completed() {
-    let services = format!("{DB}, {WEB}");
-    assert_eq!(stop_after_each_step(Some(&services), &services, true).await, 10);
-}
-
-#[tokio::test(start_paused = true)]
-async fn refusal_waits_only_for_rollouts_that_were_to_be_followed_with_it() {
-    let file = "[Service]\nExecStart=/bin/serve\n[X-Service]\nHealthyAfter=20s\n";
-    let (good, bad) = ("good@.service", "bad@.service");
-    for (followed, has_waited) in [(vec![good], false), (vec![good, bad], true)] {
-        let sites = Sites::new(1).await;
-        let (cluster, _tasks) = sites.node().as_cluster().await;
-        let steps = [
-            Step::Deploy {
-                unit: good,
-                deploy: Deploy::of(&UnitFile::parse(file).unwrap()),
-                smaller: None,
-            },
-            Step::Deploy { unit: bad, deploy: Deploy::default(), smaller: None },
-            Step::Follow(followed),
-        ];
-
-        let mut silent = Silent(cluster.fleet.clone());
-        Box::pin(sites.during(apply(&cluster, &steps, &mut silent))).await.unwrap_err();
-        let service = cluster.service(good).await.unwrap().unwrap();
-        assert_eq!(service.stable.is_some(), has_waited);
-    }
+    assert!(named > 0 && refused > 0 && returned > 0, "{named} {refused} {returned}");
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Router;
 use futures_util::FutureExt as _;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -44,6 +45,7 @@ mod interruptions;
 mod mixed;
 mod moves;
 mod networks;
+mod releases;
 mod runs;
 mod secrets;
 mod services;
@@ -207,11 +209,15 @@ impl Node {
 
     /// Serves the API at its socket, for the life of the tasks.
     async fn serve(&self) -> (MemoryNet, Tasks) {
+        self.serve_through(|router| router).await
+    }
+
+    async fn serve_through(&self, wrap: impl FnOnce(Router) -> Router) -> (MemoryNet, Tasks) {
         let net = MemoryNet::default();
         let tasks = Tasks::default();
         let incoming = net.bind(&Address::Unix("/var/run/fleet.sock".into())).await.unwrap();
         let (_api, current) = watch::channel(Some(self.daemon.api().clone()));
-        listen::serve(incoming, server::router(current, Guard::Open), &tasks);
+        listen::serve(incoming, wrap(server::router(current, Guard::Open)), &tasks);
         (net, tasks)
     }
 

@@ -86,7 +86,10 @@ async fn version_fails_if_only_its_client_knows_the_time_zone() {
     let file = Arc::new(UnitFile::parse(&format!("{text} Mars/Olympus")).unwrap());
     let unit = Arc::new(job::Unit::new(wire::UnitName::parse(name).unwrap(), file));
     let (release, index) = nodes[0].daemon.api().view().read(|seen| {
-        (releases::deploy(seen, &unit, None, 0).unwrap(), seen.services().get(name).unwrap().index)
+        (
+            releases::deploy(seen, &unit, &releases::Intent::default()).unwrap(),
+            seen.services().get(name).unwrap().index,
+        )
     });
 
     let (keys, paths) = (cluster.keys.clone(), RegistryPaths::default());
@@ -149,7 +152,7 @@ async fn rollback_of_a_stack_undoes_only_its_last_deploy() {
         assert_eq!(versions().await, expected);
     }
     refuses(&node, "corebox rollback app", "Nothing is rolled back").await;
-    refuses(&node, "corebox rollback app 1", "app is a stack").await;
+    refuses(&node, "corebox rollback app 99", "has no release 99").await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use axum::middleware::Next;
+use http::Method;
 use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
 
 use super::*;
 use fleet::daemon::data::keeper;
@@ -165,6 +168,51 @@ impl Sites {
         Box::pin(self.during(self.node().fleetctl(typed))).await
     }
 
+    pub(super) async fn killed_at_commit(&self, typed: &str) {
+        let commits =
+            |method: &Method, path: &str| method == Method::PUT && path.contains("/stacks/");
+        assert!(!self.killed_at(commits, typed).await, "{typed} commits nothing");
+    }
+
+    /// Runs a command, and kills it once a request has been carried out. Returns `true` if it has ended first.
+    pub(super) async fn killed_at(
+        &self,
+        is_last: impl Fn(&Method, &str) -> bool + Send + Sync + 'static,
+        typed: &str,
+    ) -> bool {
+        let (is_last, kill) = (Arc::new(is_last), CancellationToken::new());
+        let killed = kill.clone();
+        let layer =
+            axum::middleware::from_fn(move |request: axum::extract::Request, next: Next| {
+                let (is_last, kill) =
+                    (is_last(request.method(), request.uri().path()), kill.clone());
+                async move {
+                    let response = next.run(request).await;
+                    if is_last {
+                        kill.cancel();
+                    }
+                    response
+                }
+            });
+
+        let (net, _tasks) = self.node().serve_through(|router| router.layer(layer)).await;
+        let command = killed.run_until_cancelled(Box::pin(crate::tests::run_on(&net, typed)));
+        let has_ended = Box::pin(self.during(command)).await.is_some();
+
+        // Its lock would expire.
+        rpc::document::remove(&*self.cluster.keys, "/_coreos.com/fleet/locks").await.unwrap();
+        has_ended
+    }
+
+    /// Lets the daemon of the leader crash, and start again.
+    pub(super) async fn restart_leader(&mut self) {
+        let view = self.node().daemon.api().view();
+        let leader = view.read(|seen| seen.leader().map(|lease| lease.machine_id.clone()));
+        for site in self.all.iter_mut().filter(|site| Some(&site.id) == leader.as_ref()) {
+            site.node = Some(site.node.take().unwrap().restart().await);
+        }
+    }
+
     /// Writes the file of a stack `shop` with these services, which may use the volumes `one` and `two`.
     pub(super) fn compose_file(&self, services: &str) -> String {
         let text = format!("name: shop\nvolumes: {{one: , two: }}\nservices: {{{services}}}");
@@ -208,7 +256,8 @@ impl Sites {
         }
     }
 
-    /// Runs the check that the drop-in of a unit names, and then the unit's write. The command `broken` fails.
+    /// Runs the check that the drop-in of a unit names, and then the unit's write. The command `broken` fails, and
+    /// `work` ends.
     fn admit(&self, site: &Site, node: &Node, folder: &DataFolder, unit: &str) {
         let check = drop_in(node, unit, "20-fleet-data.conf");
         let names = check.split_once("--check-data ").map_or("", |(_, names)| names);
@@ -219,6 +268,9 @@ impl Sites {
         }
         if file_of(node, unit).values("Service", "ExecStart").any(|it| it.ends_with(" broken")) {
             return node.systemd.set_state(&name, "failed", "failed");
+        }
+        if file_of(node, unit).values("Service", "ExecStart").any(|it| it.ends_with(" work")) {
+            return node.systemd.set_state(&name, "inactive", "dead");
         }
         node.systemd.set_state(&name, "active", "running");
 
@@ -367,7 +419,7 @@ impl Sites {
 /// Keys of the registry at one time.
 pub(super) struct Snapshot(Vec<rpc::wire::keys_v2::Node>);
 
-fn file_of(node: &Node, unit: &str) -> UnitFile {
+pub(super) fn file_of(node: &Node, unit: &str) -> UnitFile {
     let text = node.systemd.content(&UnitName::parse(unit).unwrap());
     UnitFile::parse(&text.unwrap_or_default()).unwrap()
 }

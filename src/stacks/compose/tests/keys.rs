@@ -168,3 +168,26 @@ fn peers_get_names_volumes_and_machines_of_their_own() {
         format!("{:?}", stack_of(Request::default(), &[("c.yaml", &shared)]).notes.refusals);
     assert!(refusal.contains("each instance of `db` has a volume `pg_v` of its own"), "{refusal}");
 }
+
+#[test]
+fn empty_host_is_refused_and_an_empty_option_is_not_set() {
+    let route = |more: &str| format!("expose: [80], x-service: {{Route: 'Host(`a`)'{more}}}");
+    let refusal =
+        |keys: &str| one(Request::default(), keys).notes.refusals.pop_first().unwrap().text;
+    for host in ["`${DOMAIN}`", "`a`) || Host(``"] {
+        assert!(refusal(&route("").replace("`a`", host)).contains("empty host"), "{host}");
+    }
+    assert!(refusal(&route(", Login: '${LOGIN}'")).contains("`Login`"), "it has no default");
+
+    let open = texts(&one(Request::default(), &route(", Login: '${LOGIN:-}', Allow: ['']")));
+    assert_eq!(open, texts(&one(Request::default(), &route(""))));
+}
+
+#[test]
+fn volume_is_shared_if_it_is_external_or_says_so() {
+    let text = "services: {a: {image: a, volumes: [own:/a, outer:/b, marked:/c, /srv/own:/d, \
+                {type: bind, source: /srv/marked, target: /e, x-shared: true}]}}\n\
+                volumes: {own: {name: own}, outer: {external: true}, marked: {name: marked, x-shared: true}}";
+    let stack = stack_of(Request::default(), &[("c.yaml", text)]);
+    assert_eq!(Vec::from_iter(&stack.services[0].shared), ["/srv/marked", "marked", "outer"]);
+}

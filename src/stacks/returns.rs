@@ -1,0 +1,143 @@
+//! Reads an earlier release, so that a rollback is checked and committed as a deploy is.
+
+use std::collections::BTreeMap;
+
+use crate::changes::{env_secret, lines_of, versions_of};
+use crate::cluster::Cluster;
+use crate::compose::{self, Secret, Stack};
+use crate::error::{Result, StackError};
+use crate::gather::Facts;
+use crate::images::Images;
+use crate::isolation;
+use crate::state::{ClusterState, data_of};
+use fleet_api::wire::image::Pin;
+use fleet_api::wire::service::SECTION;
+use fleet_api::wire::stack_record::{Contents, ReleasedService};
+use fleet_api::wire::{UnitFile, UnitHash, UnitName, UnitOption};
+use rpc::wire::trust::COMPOSE_SALT;
+
+/// Wishes of the user for a rollback.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Return {
+    /// Number of the release; `None` for the one before the last.
+    pub number: Option<u32>,
+    /// `true` if the secrets keep their present values.
+    pub keeps_secrets: bool,
+}
+
+impl Cluster {
+    /// Returns the facts of a rollback. The caller has the stack's lock.
+    pub async fn facts_of_return(&self, name: &str, wish: Return) -> Result<Facts> {
+        let history = self.history(name).await?;
+        let stack = || name.to_owned();
+        let release = match wish.number {
+            Some(number) => history
+                .record
+                .release(number)
+                .ok_or_else(|| StackError::UnknownRelease { stack: stack(), number }),
+            None => history.previous().ok_or_else(|| StackError::NoEarlierRelease(stack())),
+        }?;
+        let contents = history.contents_of(release).ok_or_else(|| StackError::LostText(stack()))?;
+
+        self.remove_preflights(name).await?;
+        let state = self.state(name).await?;
+        let (mut stack, mut pins) = (Stack { name: stack(), ..Stack::default() }, BTreeMap::new());
+        for released in &contents.services {
+            let mut service = self.released_service(name, contents, released).await?;
+            if wish.keeps_secrets {
+                self.keep_secrets(&mut service, name, &state).await?;
+            }
+            pins.extend(released.image.clone().map(|pin| (service.key.clone(), pin)));
+            stack.is_isolated |= service.file.values(SECTION, "Networks").next().is_some();
+            stack.services.push(service);
+        }
+        if state.switches(&stack) {
+            isolation::check_switch(self, &stack, &state, true).await?;
+        }
+
+        let secrets = match &self.vault {
+            Some(vault) => {
+                Some(vault.names().await.map_err(StackError::store("Error reading secrets"))?)
+            }
+            None => None,
+        };
+        let (images, returns_to) = (Images::released(pins), Some(release.number));
+        Ok(Facts { stack, state, prunes: true, history, origin: None, returns_to, images, secrets })
+    }
+
+    /// Returns a version of a service that a release or the service itself has; `None` if neither has.
+    pub async fn earlier_version(
+        &self,
+        stack: &str,
+        (unit, hash): (&str, UnitHash),
+    ) -> Result<Option<compose::Service>> {
+        let lines = self.fleet.released_unit(stack, (unit, hash)).await;
+        let lines = lines.map_err(StackError::fleet(format!("Error with service {unit}")))?;
+        let file = lines.and_then(|lines| UnitFile::from_options(lines).ok());
+        Ok(UnitName::parse(unit)
+            .ok()
+            .zip(file)
+            .map(|(unit, file)| compose::Service::deployed(unit, file)))
+    }
+
+    async fn released_service(
+        &self,
+        stack: &str,
+        contents: &Contents,
+        ReleasedService { unit, hash, image, variables, .. }: &ReleasedService,
+    ) -> Result<compose::Service> {
+        let service = self.earlier_version(stack, (unit, *hash)).await?;
+        let service = service.ok_or_else(|| StackError::LostText(unit.clone()))?;
+
+        // An image without a digest runs by its tag, wherever that is.
+        let is_pinned = image.as_ref().is_some_and(|pin| !pin.reference.is_empty());
+        Ok(compose::Service {
+            pull_policy: if is_pinned { "" } else { "never" }.to_owned(),
+            entry_words: image.as_ref().and_then(|pin: &Pin| pin.entry_words),
+            shared: &contents.shared & &data_of(unit, &service.file),
+            variables: variables.iter().map(|name| (name.clone(), true)).collect(),
+            ..service
+        })
+    }
+
+    /// Gives an earlier version the present values of its secrets. A variable that is gone keeps its earlier one.
+    async fn keep_secrets(
+        &self,
+        service: &mut compose::Service,
+        stack: &str,
+        state: &ClusterState,
+    ) -> Result<()> {
+        let Some(present) = state.file(service) else { return Ok(()) };
+        let present_versions = versions_of(stack, present);
+        let mut names: BTreeMap<_, _> = versions_of(stack, &service.file)
+            .into_iter()
+            .filter_map(|(label, name)| Some((name, present_versions.get(&label)?.clone())))
+            .collect();
+
+        if let Some((earlier, now)) = env_secret(&service.file).zip(env_secret(present))
+            && let Some((start, _)) = earlier.rsplit_once('.')
+            && let Some(salt) = self.secret(COMPOSE_SALT).await?
+        {
+            let mut values = lines_of(&self.secret(earlier).await?.unwrap_or_default());
+            let now = lines_of(&self.secret(now).await?.unwrap_or_default());
+            for (name, value) in now {
+                values.entry(name).and_modify(|earlier| *earlier = value);
+            }
+
+            let text: String =
+                values.iter().flat_map(|(name, value)| [name, "=", value, "\n"]).collect();
+            let name = compose::versioned_secret(start, &salt, text.as_bytes());
+            names.insert(earlier.to_owned(), name.clone());
+            service.secrets.insert(name, Secret(text.into()));
+        }
+
+        let renamed = |line: &UnitOption| {
+            let value =
+                names.iter().fold(line.value.clone(), |text, (old, new)| text.replace(old, new));
+            UnitOption { value, ..line.clone() }
+        };
+        let file = UnitFile::from_options(service.file.options().iter().map(renamed).collect());
+        service.file = file.map_err(|_| StackError::LostText(service.unit.to_string()))?;
+        Ok(())
+    }
+}
