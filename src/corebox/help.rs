@@ -9,7 +9,7 @@ const GROUPS: [(&str, &str); 8] = [
         "Run an application, by default that of the Compose file in this directory",
         "deploy ps logs exec run stop start restart scale rollback promote history why destroy",
     ),
-    ("Keep its data and secrets", "data secret login backups"),
+    ("Keep its data and secrets", "data env secret login backups"),
     ("Watch a cluster", "status events dashboard exporter"),
     ("Set up a cluster", "cluster machine update drain undrain token"),
     ("Give and get access", "context access kubeconfig certs"),

@@ -18,7 +18,7 @@ use crate::shell::terminal::Tty;
 use crate::stack::compose_files::is_compose;
 use crate::stack::locks::Queue;
 use crate::stack::rollback::Rollback;
-use crate::stack::{Extent, StackDeploy};
+use crate::stack::{Extent, StackDeploy, env};
 use crate::subjects::{self, Subject};
 use crate::units::remote::{JournalOptions, Target};
 use base::cli::consent::Consent;
@@ -100,6 +100,8 @@ pub(crate) enum Operation {
     },
     /// Deploy Compose files.
     Rollback(String, Rollback),
+    /// A verb of `env`, and its stack.
+    Env(String, env::Verb),
     DeployStack(Box<StackDeploy>),
     DestroyStack(Box<Request>),
     Data(data::Verb),
@@ -265,7 +267,11 @@ impl Arguments<'_> {
         Request {
             paths: files.iter().map(absolute).collect(),
             name: self.words("stack").pop(),
-            env_files: self.words("env-file").iter().map(absolute).collect(),
+            env_files: [self.words(env::IMPORTED), self.words("env-file")]
+                .concat()
+                .iter()
+                .map(absolute)
+                .collect(),
             profiles: self.words("profile"),
             variables: base::cli::environment::with_prefix(""),
             registry: self.text("registry"),

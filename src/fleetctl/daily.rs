@@ -14,6 +14,7 @@ use crate::complete;
 use crate::settings::Settings;
 use crate::shell::terminal::Tty;
 use crate::stack::compose_files::{Disk, is_compose};
+use crate::stack::env;
 use crate::subjects::{Project, Subject, Verb};
 use crate::units::remote::JournalOptions;
 use base::cli::environment;
@@ -29,7 +30,7 @@ const FILE_NAMES: [&str; 4] =
 /// Verbs of `data` that take a stack.
 const OF_STACKS: [&str; 6] = ["backup", "backups", "restore", "check", "purge", "cancel"];
 /// Verbs that change nothing.
-const READING: [&str; 5] = ["ps", "logs", "history", "why", "backups"];
+const READING: [&str; 6] = ["ps", "logs", "history", "why", "backups", "list"];
 const LOG_LINES: u32 = 100;
 
 pub fn commands() -> Vec<Command> {
@@ -106,6 +107,7 @@ pub fn commands() -> Vec<Command> {
         of_fleetctl("login")
             .about("Store the login of a container registry; standard input is the password"),
         data.about("List, back up, restore and move the data of services"),
+        env::command().mut_subcommands(of_project),
         of_fleetctl("secret"),
     ];
     [deploy.arg(file)].into_iter().chain(on_subjects.map(of_project)).chain(others).collect()
@@ -220,6 +222,9 @@ impl Arguments<'_> {
                     Some(project).filter(|it| !it.files.is_empty()),
                 ))
             }
+            "env" if let Some((verb, matches)) = self.matches.subcommand() => {
+                Arguments { matches, ..*self }.env(verb)
+            }
             "data" | "drain" | "undrain" | "login" | "secret" => {
                 Ok((self.invocation(verb, None, None)?, None))
             }
@@ -268,6 +273,13 @@ impl Arguments<'_> {
             }
             (project, _) => project,
         }
+    }
+
+    fn env(&self, verb: &str) -> Result<(Invocation, Option<Project>), ArgumentError> {
+        let project = self.project_or_stack(None)?;
+        let operation = Operation::Env(project.stack.clone(), env::Verb::of(verb, self.matches));
+        let implied = Some(project).filter(|project| !project.files.is_empty());
+        Ok((Invocation::Operation(Box::new(self.settings()?), operation), implied))
     }
 
     fn deploy(&self) -> Result<(Invocation, Option<Project>), ArgumentError> {

@@ -40,6 +40,7 @@ impl Session {
             Operation::Rollback(name, rollback) => {
                 Box::pin(self.on_rollback(&name, rollback)).await
             }
+            Operation::Env(stack, verb) => Box::pin(self.on_env(&stack, verb)).await,
             Operation::DeployStack(deploy) => Box::pin(self.deploy_stack(*deploy)).await,
             Operation::DestroyStack(request) => self.destroy_stack(&request).await,
             Operation::Data(verb) => self.on_data(verb).await,

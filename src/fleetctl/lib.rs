@@ -88,6 +88,7 @@ fn complete(
                         subjects::Verb::Destroy { .. } | subjects::Verb::Rollback(_)
                     )
                     | Operation::Rollback(..)
+                    | Operation::Env(..)
             );
             (settings, needs_store)
         }

@@ -28,6 +28,8 @@ use rpc::trust_http::TrustError;
 use rpc::wire::trust::{SECRET_BYTES_MAX, is_cluster_secret};
 use stacks::error::HINT_NO_STORE;
 
+const PROMPT: &str = "Type the value, then press Ctrl-D twice. A newline would be part of it.";
+
 #[derive(Debug)]
 pub(crate) enum Verb {
     Set(String),
@@ -174,7 +176,7 @@ pub(crate) async fn run(
     match verb {
         Verb::Set(name) => {
             let users = users(&units.await?, &name);
-            vault.trust.set_secret(&name, &input(output)?).await?;
+            vault.trust.set_secret(&name, &input(PROMPT, output)?).await?;
             output.line(format_args!("Secret {name} stored"));
             if !users.is_empty() {
                 output.line(format_args!(
@@ -185,7 +187,7 @@ pub(crate) async fn run(
         }
         Verb::Login(registry, user) => {
             let name = login::secret_name(&registry);
-            let password = input(output)?;
+            let password = input(PROMPT, output)?;
             let password = String::from_utf8_lossy(&password);
             let value =
                 login::secret_value(&registry, &user, password.trim_end_matches(['\r', '\n']));
@@ -242,9 +244,9 @@ fn users(units: &[Unit], secret: &str) -> Vec<String> {
 }
 
 /// Reads the value. An empty one is refused, since it is what a failed command before a pipe leaves.
-fn input(output: &mut Output) -> Result<Vec<u8>, SecretError> {
+pub(crate) fn input(prompt: &str, output: &mut Output) -> Result<Vec<u8>, SecretError> {
     if io::stdin().is_terminal() {
-        output.complain("Type the value, then press Ctrl-D twice. A newline would be part of it.");
+        output.complain(prompt);
     }
     let mut value = Vec::new();
     io::stdin()

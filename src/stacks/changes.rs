@@ -70,6 +70,15 @@ impl Facts {
         Ok(all)
     }
 
+    /// Returns the sentence for local values that differ from those in the cluster.
+    pub fn other_values(&self) -> Option<String> {
+        let names = Some(&self.stack.overridden).filter(|names| !names.is_empty())?;
+        Some(format!(
+            "the cluster has another value of {} than the shell or `.env`, and keeps it for the next deploy; `corebox env set` changes it",
+            list(names)
+        ))
+    }
+
     /// Returns the sentence for a stack that has only its directory's name, and was last deployed from elsewhere.
     pub fn other_origin(&self) -> Option<String> {
         let Self { stack, state, .. } = self;

@@ -34,6 +34,12 @@ pub enum StackError {
     UnknownRelease { stack: String, number: u32 },
     #[error("Nothing is rolled back: the cluster has lost the text of {0}")]
     LostText(String),
+    #[error("Error reading variables: those of {0} are damaged")]
+    DamagedVariables(String),
+    #[error(
+        "Error storing variables: those of a stack have at most 64 KiB; put a large value into `secrets`"
+    )]
+    TooManyVariables,
     #[error("Service {0} not found")]
     NoService(String),
     #[error("the Compose file is refused")]
@@ -136,6 +142,8 @@ impl Hint for StackError {
             | Self::Unsupported(_)
             | Self::NoEarlierRelease(_)
             | Self::LostText(_)
+            | Self::DamagedVariables(_)
+            | Self::TooManyVariables
             | Self::File(_)
             | Self::Trial(_)
             | Self::Unplaced { .. } => return None,

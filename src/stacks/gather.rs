@@ -89,7 +89,13 @@ impl<F: Files> Sources<F> {
         Self { files, read: RefCell::default() }
     }
 
-    pub fn translate(&self, request: &Request, known: &Known) -> Result<Stack> {
+    /// Returns the name of the stack. Its services may still lack the cluster's variables.
+    pub fn name(&self, request: &Request) -> Result<String> {
+        let Stack { name, notes, .. } = compose::translate(request, &Known::default(), self);
+        if name.is_empty() { Err(StackError::File(notes)) } else { Ok(name) }
+    }
+
+    fn translate(&self, request: &Request, known: &Known) -> Result<Stack> {
         let stack = compose::translate(request, known, self);
         if stack.notes.refusals.is_empty() { Ok(stack) } else { Err(StackError::File(stack.notes)) }
     }
@@ -138,6 +144,8 @@ impl Survey {
         Reach { prunes, takes_over }: Reach,
         report: &mut impl Report,
     ) -> Result<Self> {
+        let stored = cluster.variables(&sources.name(request)?).await?;
+        let request = &Request { stored, ..request.clone() };
         let stack = sources.translate(request, &Known::default())?;
         let history = cluster.history(&stack.name).await?;
         cluster.remove_preflights(&stack.name).await?;

@@ -30,3 +30,4 @@ pub mod progress;
 pub mod returns;
 mod secrets;
 pub mod state;
+pub mod variables;

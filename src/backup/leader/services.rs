@@ -100,7 +100,7 @@ impl SavedService {
     }
 }
 
-/// Returns the values of the services' secrets.
+/// Returns the values of the services' secrets, and the stack's variables.
 pub(super) async fn secrets(
     work: &Work<'_>,
     services: &[SavedService],
@@ -116,6 +116,8 @@ pub(super) async fn secrets(
     }
     // With another salt, the next deploy would give each secret a new name.
     names.extend((!names.is_empty()).then(|| COMPOSE_SALT.to_owned()));
+
+    names.insert(stacks::variables::secret_name(work.stack));
 
     let (mut values, known) =
         (BTreeMap::new(), rpc::document::list(&*work.store.keys, SECRETS).await?);

@@ -8,6 +8,7 @@
 
 pub(crate) mod building;
 pub(crate) mod compose_files;
+pub(crate) mod env;
 mod history;
 pub(crate) mod locks;
 mod origin;
@@ -58,7 +59,7 @@ pub(crate) struct StackDeploy {
 impl Session {
     pub(crate) async fn deploy_stack(&mut self, deploy: StackDeploy) -> CommandResult {
         let sources = Sources::new(Disk);
-        let name = self.told(sources.translate(&deploy.request, &Known::default()))?.name;
+        let name = self.told(sources.name(&deploy.request))?;
         self.services().await?;
 
         let work =
@@ -228,5 +229,5 @@ impl Session {
 /// Returns the losses of a release besides data that is left behind.
 fn other_losses(facts: &Facts, differences: &BTreeMap<&str, Difference>) -> Vec<String> {
     let of_services = differences.values().flat_map(|own| own.losses.iter().cloned());
-    facts.other_origin().into_iter().chain(of_services).collect()
+    facts.other_origin().into_iter().chain(facts.other_values()).chain(of_services).collect()
 }

@@ -95,6 +95,11 @@ impl<'a> Copies<'a> {
             format!("{directory}/{target}")
         };
         let content = self.content(own)?;
+        if let Some(name) = own.text_of("environment")? {
+            draft
+                .variables
+                .insert(name.to_owned(), content.as_ref().is_some_and(|it| !it.is_empty()));
+        }
         let copy = self.next_name();
         let mode = item
             .text_of("mode")?

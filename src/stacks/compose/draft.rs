@@ -49,6 +49,13 @@ impl Context<'_> {
     pub(super) fn name_of(&self, key: &str) -> String {
         format!("{}.{}", key.to_lowercase(), self.stack)
     }
+
+    /// Returns the cluster's variables if an `env_file` is the project's own file of variables, which they stand for.
+    pub(super) fn stored_in_place_of(&self, path: &str) -> BTreeMap<String, String> {
+        let is_own = self.request.env_files.iter().any(|own| own == path)
+            || path == format!("{}/.env", self.project.scope.directory);
+        if is_own { self.request.stored.clone() } else { BTreeMap::new() }
+    }
 }
 
 /// Returns the start of the names of a stack's secrets.

@@ -153,13 +153,21 @@ fn environment(
         }
         let name = file.get("path").unwrap_or(file).text()?;
         let earlier = |name: &str| all.get(name).map(|(value, _)| value.clone());
-        match context.project.variables_in(&file.path(name), file, &earlier, notes)? {
-            Some(found) => all.extend(found.into_iter().map(|(name, value)| (name, (value, true)))),
-            None if file.get("required").map_or(Ok(true), Item::flag)? => {
-                return Err(file.note(format!("there is no file `{name}`")));
-            }
-            None => draft.lacks_env_file = true,
+        let found = context.project.variables_in(&file.path(name), file, &earlier, notes)?;
+        let stored = context.stored_in_place_of(&file.path(name));
+        if found.is_none()
+            && stored.is_empty()
+            && file.get("required").map_or(Ok(true), Item::flag)?
+        {
+            return Err(file.note(format!("there is no file `{name}`")));
         }
+
+        draft.lacks_env_file |= found.is_none();
+        draft
+            .variables
+            .extend(stored.iter().map(|(name, value)| (name.clone(), !value.is_empty())));
+        let values = stored.into_iter().chain(found.unwrap_or_default());
+        all.extend(values.map(|(name, value)| (name, (value, true))));
     }
     for (name, item) in service.get("environment").map(Item::pairs).transpose()?.unwrap_or_default()
     {

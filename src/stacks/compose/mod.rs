@@ -47,6 +47,7 @@ pub use draft::versioned_secret;
 use fleet_api::wire::backups::Policy;
 use fleet_api::wire::{UnitFile, UnitName, image};
 pub use networks::{Deployed as DeployedNetwork, EXTERNAL_KEY};
+pub use project::variables_in;
 pub use stack::translate;
 
 /// Text that stands for a value which is not shown.
@@ -100,6 +101,8 @@ pub struct Request {
     pub only: Vec<String>,
     /// Variables of the shell.
     pub variables: BTreeMap<String, String>,
+    /// Variables that the cluster keeps for the stack. Those of the shell and the files win.
+    pub stored: BTreeMap<String, String>,
     /// `HOST/PREFIX` for the images that are built. Without it the cluster keeps them.
     pub registry: Option<String>,
     /// `true` if a service with both `build` and `image` is built, also without a registry.
@@ -207,6 +210,8 @@ pub struct Stack {
     pub is_isolated: bool,
     /// `true` if it has a network that other stacks may have too.
     pub has_named_networks: bool,
+    /// Variables of the cluster that have another value here, and that a service asks for.
+    pub overridden: BTreeSet<String>,
     /// Settings of `x-backup`.
     pub backup: Option<Policy>,
     pub notes: Notes,

@@ -17,6 +17,18 @@ pub(super) fn directory_of(path: &str) -> &str {
     path.rsplit_once('/').map_or("", |(directory, _)| directory)
 }
 
+/// Reads a file of variables for the cluster. Its values may use earlier ones, but none of the shell.
+pub fn variables_in(path: &str, files: &dyn Files) -> (BTreeMap<String, String>, Notes) {
+    let (project, mut notes) = (Project { files, scope: Arc::default() }, Notes::default());
+    let place = project.file(path);
+    let found = project.variables_in(path, &place, &|_| None, &mut notes);
+    let found = found.and_then(|found| found.ok_or_else(|| place.note("there is no such file")));
+
+    let mut found = notes.take(found).unwrap_or_default();
+    found.remove(PROJECT_NAME);
+    (found, notes)
+}
+
 /// The user's files and variables.
 pub(super) struct Project<'a> {
     pub(super) files: &'a dyn Files,

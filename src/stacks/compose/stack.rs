@@ -48,7 +48,13 @@ fn fill(
     // The files may use the name that they give.
     (stack.name, stack.is_name_derived) = name(request, &project)?;
     let variables = &mut Arc::make_mut(&mut project.scope).variables;
-    Arc::make_mut(variables).insert(PROJECT_NAME.to_owned(), stack.name.clone());
+    let variables = Arc::make_mut(variables);
+    variables.insert(PROJECT_NAME.to_owned(), stack.name.clone());
+    for (name, stored) in &request.stored {
+        if variables.entry(name.clone()).or_insert_with(|| stored.clone()) != stored {
+            stack.overridden.insert(name.clone());
+        }
+    }
 
     imports::warn_of_skipped(&project, &request.paths, notes);
     let root = imports::load(&project, &request.paths, notes)?;
@@ -116,6 +122,7 @@ fn fill(
         }
         stack.inactive.insert(left.unit.prefix().to_owned());
     }
+    stack.overridden.retain(|name| stack.services.iter().any(|it| it.variables.contains_key(name)));
     Ok(())
 }
 

@@ -158,6 +158,11 @@ pub fn parse_file(
     Ok(all)
 }
 
+/// Returns `true` for a name that a file of variables may have.
+pub fn is_name(name: &str) -> bool {
+    !name.is_empty() && name.chars().all(|it| it.is_alphanumeric() || "_.-[]".contains(it))
+}
+
 /// Takes one line, or more if a value in quotes goes on.
 fn assignment(
     rest: &mut &str,
@@ -173,7 +178,7 @@ fn assignment(
     }
     let end = line.find(['=', ':']);
     let name = line[..end.unwrap_or(line.len())].trim_end();
-    if name.is_empty() || !name.chars().all(|it| it.is_alphanumeric() || "_.-[]".contains(it)) {
+    if !is_name(name) {
         return Err(VariableError::Line);
     }
     let Some(end) = end else { return Ok(lookup(name).map(|value| (name.to_owned(), value))) };

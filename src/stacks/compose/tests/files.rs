@@ -146,3 +146,19 @@ fn file_that_only_compose_reads_is_named() {
         ""
     );
 }
+
+#[test]
+fn variables_of_the_cluster_fill_the_gaps_and_stand_for_a_missing_env() {
+    let stored = [("A", "stored"), ("B", "stored"), ("UNUSED", "stored")];
+    let request = || Request {
+        stored: stored.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
+        ..Request::default()
+    };
+    let text = "services: {a: {image: a, environment: [A, 'C=${B:?}']}}";
+    let stack = stack_of(request(), &[("c.yaml", text), (".env", "A=local\nUNUSED=local")]);
+    has_all(&texts(&stack)[0], &["-e A=local -e C=stored"]);
+    assert_eq!(Vec::from_iter(&stack.overridden), ["A"]);
+
+    has_all(&texts(&one(request(), "env_file: .env"))[0], &["-e A=stored -e B=stored"]);
+    assert_ne!(one(request(), "env_file: other.env").notes.refusals, BTreeSet::new());
+}
