@@ -9,7 +9,6 @@ use crate::compose::{self, is_secret_of};
 use crate::error::Result;
 use crate::gather::Facts;
 use crate::state::{data_of, options_of};
-use fleet_api::wire::run_line::RunLine;
 use fleet_api::wire::stack_api::History;
 use fleet_api::wire::unit_file::FLEET_SECTION;
 use fleet_api::wire::{UnitFile, built, image};
@@ -138,7 +137,7 @@ impl Cluster {
 
 /// Returns the name of the secret with a unit's variables.
 pub(crate) fn env_secret(file: &UnitFile) -> Option<&str> {
-    RunLine::of(file)?.values(&["--env-file"]).find_map(|path| path.strip_prefix("%d/"))
+    file.run_line()?.values(&["--env-file"]).find_map(|path| path.strip_prefix("%d/"))
 }
 
 /// Parses such a secret.
@@ -166,7 +165,7 @@ pub(crate) fn versions_of(stack: &str, file: &UnitFile) -> Values {
 impl Version<'_> {
     /// Returns all variables of its container. A value of several lines stands in a secret of its own, and has its name.
     fn environment(&self) -> Values {
-        let Some(run) = RunLine::of(self.file) else { return Values::new() };
+        let Some(run) = self.file.run_line() else { return Values::new() };
         let script = run.wrapper.last().copied().unwrap_or_default();
         let public = run.values(&["-e"]).map(|word| {
             let word = word.strip_circumfix('"', '"').unwrap_or(word);

@@ -1,6 +1,7 @@
 //! Client of the Docker Engine API. Its seam is the network, so a test serves [`SOCKET`] on a `MemoryNet`.
 
 pub mod image_name;
+pub mod run_line;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

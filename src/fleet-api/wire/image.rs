@@ -8,11 +8,11 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::wire::run_line::{RunLine, is_plain};
 use crate::wire::service::SECTION;
 use crate::wire::service_record::digits;
 use crate::wire::{UnitFile, UnitHash};
 use base::docker::image_name::repository_of;
+use base::docker::run_line::is_plain;
 
 /// Start of the line by which a unit pulls its tag at each start.
 const PULL: &str = "-/usr/bin/docker pull ";
@@ -68,12 +68,12 @@ pub fn with_digest(image: &str, digits: &str) -> Option<String> {
 
 /// Returns the image in the `docker run` of a unit.
 pub fn named_in(file: &UnitFile) -> Option<&str> {
-    RunLine::of(file).map(|run| run.image)
+    file.run_line().map(|run| run.image)
 }
 
 /// Returns the drop-in that makes a unit run `reference` in place of its tag. `None` if it runs another repository.
 pub fn drop_in(file: &UnitFile, reference: &str) -> Option<String> {
-    let run = RunLine::of(file)?;
+    let run = file.run_line()?;
     digest_of(reference)?;
     if repository_of(run.image) != repository_of(reference) {
         return None;

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::wire::UnitFile;
-use crate::wire::run_line::RunLine;
 use crate::wire::service::{MachinePort, SECTION, machine_ports};
 use rpc::wire::firewall::Opening;
 
@@ -65,7 +64,7 @@ pub fn is_network(name: &str) -> bool {
 
 /// Returns the value of `--network` in a unit's `docker run`.
 pub fn docker_network(file: &UnitFile) -> Option<&str> {
-    RunLine::of(file)?.network()
+    file.run_line()?.network()
 }
 
 /// Returns those of a unit's `published` ports that are open beyond its machine.

@@ -7,7 +7,7 @@
 //!      └─▶ api: JSON for `fleetctl` and other HTTP clients
 //! ```
 //! These formats are compatible with fleet 1.0.0. `built`, `copies`, `data`, `events`, `guards`, `image`, `isolation`, `lock`,
-//! `login`, `logs`, `run_line`, `vitals`, `words` and those about services and stacks are CoreBox's own.
+//! `login`, `logs`, `vitals`, `words` and those about services and stacks are CoreBox's own.
 //!
 //! **Not here:** decisions and I/O; the crate `fleet` has them.
 
@@ -27,7 +27,6 @@ pub mod names;
 pub mod one_off;
 pub mod registry;
 pub mod requirements;
-pub mod run_line;
 pub mod schedule;
 pub mod service;
 pub mod service_api;

@@ -4,12 +4,12 @@
 //! it, as after a reboot, only creates the container, so the command never runs twice.
 
 use crate::wire::image::Pin;
-use crate::wire::run_line::RunLine;
 use crate::wire::service::{RUN_TIME_MAX, SECTION};
 use crate::wire::stack::CONTAINER;
 use crate::wire::unit_file::FLEET_SECTION;
 use crate::wire::words::{line, word};
 use crate::wire::{UnitFile, UnitName, UnitOption};
+use base::docker::run_line::RunLine;
 
 /// Start of the unit's name. The service, `@x` and the Unix time of the command follow.
 pub const PREFIX: &str = "run.";
@@ -108,7 +108,7 @@ impl OneOff {
     }
 
     fn command(&self, service: &UnitFile, pin: Option<&Pin>) -> Result<String, Unfit> {
-        let run = RunLine::of(service).filter(|run| run.flags.contains(&vec!["--name", CONTAINER]));
+        let run = service.run_line().filter(|run| run.flags.contains(&vec!["--name", CONTAINER]));
         let RunLine { wrapper, mut flags, image, arguments, .. } = run.ok_or(Unfit::NoContainer)?;
 
         let has_entrypoint = flags.iter().any(|flag| flag[0] == "--entrypoint");

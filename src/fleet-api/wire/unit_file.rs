@@ -8,6 +8,8 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use sha1::{Digest as _, Sha1};
 
+use base::docker::run_line::RunLine;
+
 /// Longest unit file in bytes. It keeps the registry's values far below the longest request.
 pub const UNIT_FILE_BYTES_MAX: usize = 256 << 10;
 
@@ -137,6 +139,11 @@ impl UnitFile {
     /// Returns the last `Description=` of `[Unit]`, or an empty text.
     pub fn description(&self) -> &str {
         self.values("Unit", "Description").last().unwrap_or_default()
+    }
+
+    /// Returns the `docker run` in its `ExecStart=`.
+    pub fn run_line(&self) -> Option<RunLine<'_>> {
+        RunLine::parse(self.values("Service", "ExecStart").last()?)
     }
 
     /// Returns the canonical text. Equivalent files have the same text, and its hash identifies

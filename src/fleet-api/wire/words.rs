@@ -116,7 +116,11 @@ pub fn check_word(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
     use super::*;
+    use base::docker::run_line::{DOCKER, RunLine};
 
     #[test]
     fn text_is_split_without_a_shell() {
@@ -127,5 +131,21 @@ mod tests {
         );
         assert_eq!(of("a 'b;' && c"), Some(("a|b;".into(), Some('&'))));
         assert_eq!(of("a \"b"), None);
+    }
+
+    proptest! {
+        #[test]
+        fn written_line_is_read_back(texts in vec("[ -~\né]{0,40}", 0..9)) {
+            let values: Vec<_> = texts.iter().map(|text| word(text)).collect();
+            let flags = values.iter().flat_map(|value| ["-e", value, "--rm"]);
+            let all = [DOCKER, "run", "--net=a"].into_iter().chain(flags).chain(["db:1"]);
+            let text = line(&all.map(str::to_owned).chain(values.clone()).collect::<Vec<_>>());
+
+            let run = RunLine::parse(&text).unwrap();
+            prop_assert_eq!((run.network(), run.image), (Some("a"), "db:1"));
+            prop_assert_eq!(&run.values(&["-e"]).collect::<Vec<_>>(), &values);
+            prop_assert_eq!(&run.arguments, &values);
+            prop_assert_eq!(&run.with_image("db:1"), &text);
+        }
     }
 }

@@ -4,7 +4,6 @@ use crate::session::{CommandResult, Session};
 use base::exit::Exit;
 use fleet_api::wire::isolation::{WEB_PORTS, docker_network, reachable_ports};
 use fleet_api::wire::names::short_name;
-use fleet_api::wire::run_line::RunLine;
 use fleet_api::wire::service::{MachinePort, machine_ports};
 use fleet_api::wire::stack::STACK_KEY;
 use fleet_api::wire::{ServiceOptions, UnitFile};
@@ -63,7 +62,7 @@ impl End {
         };
 
         let domains: Vec<_> =
-            RunLine::of(file).map_or_default(|run| run.values(&["--dns-search"]).collect());
+            file.run_line().map_or_default(|run| run.values(&["--dns-search"]).collect());
         let searched = domains
             .iter()
             .filter_map(|domain| Some(domain.strip_suffix(DOMAIN)?.to_owned()))

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::compose::draft::{Context, Finished};
 use crate::compose::{Notes, Service, owners};
 use fleet_api::wire::isolation::STRANGER_KEY;
-use fleet_api::wire::run_line::RunLine;
 use fleet_api::wire::service::SECTION;
 use fleet_api::wire::stack::STOP_FIRST_KEY;
 use fleet_api::wire::{UnitFile, UnitOption, image};
@@ -40,7 +39,7 @@ impl Amendment {
         self.mounts.first_key_value()?;
         let mut lines = file.options().to_vec();
         let at = lines.iter().rposition(|line| line.name == "ExecStart")?;
-        lines[at].value = RunLine::of(file)?.with_mounts(&self.mounts);
+        lines[at].value = file.run_line()?.with_mounts(&self.mounts);
 
         let preparation = |command| UnitOption::new("Service", "ExecStartPre", command);
         lines.splice(at..at, self.preparations.iter().map(preparation));

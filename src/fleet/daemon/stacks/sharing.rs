@@ -7,11 +7,10 @@ use crate::daemon::cluster::Cluster;
 use crate::daemon::job::Unit;
 use crate::daemon::services::Service;
 use fleet_api::wire::data::overlaps;
-use fleet_api::wire::run_line::RunLine;
 
 /// Returns the data that a unit mounts for writing. `Data=` also has what it only reads, or only stays with.
 fn written(unit: &Unit) -> Vec<String> {
-    let Some(run) = unit.data().next().and_then(|_| RunLine::of(&unit.file)) else {
+    let Some(run) = unit.data().next().and_then(|_| unit.file.run_line()) else {
         return Vec::new();
     };
     let preparations: Vec<_> = unit.file.values("Service", "ExecStartPre").collect();

@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use crate::wire::UnitFile;
-use base::go_path;
+use crate::go_path;
 
-const DOCKER: &str = "/usr/bin/docker";
+pub const DOCKER: &str = "/usr/bin/docker";
 
 /// Flags of `docker run` that take no value.
 const SWITCHES: [&str; 14] = [
@@ -40,11 +39,7 @@ pub struct RunLine<'a> {
 }
 
 impl<'a> RunLine<'a> {
-    /// Reads the command of a unit; `None` if it is another one, or if a variable has the image.
-    pub fn of(file: &'a UnitFile) -> Option<Self> {
-        Self::parse(file.values("Service", "ExecStart").last()?)
-    }
-
+    /// Reads a command; `None` if it is another one, or if a variable has the image.
     pub fn parse(text: &'a str) -> Option<Self> {
         let mut all = words(text).map(|place| (&text[place.clone()], place));
         let wrapper =
@@ -105,12 +100,12 @@ impl<'a> RunLine<'a> {
 }
 
 /// Returns `true` for a character of an image's name. None of them needs quotes in a unit.
-pub(crate) fn is_plain(character: char) -> bool {
+pub fn is_plain(character: char) -> bool {
     character.is_ascii_alphanumeric() || "._-:/@".contains(character)
 }
 
 /// Returns the places of the words in a command line. A quoted one keeps its quotes.
-fn words(line: &str) -> impl Iterator<Item = Range<usize>> {
+pub fn words(line: &str) -> impl Iterator<Item = Range<usize>> {
     let bytes = line.as_bytes();
     let is_gap = |at: usize| bytes[at].is_ascii_whitespace() || bytes[at..].starts_with(b"\\\n");
     let mut at = 0;
@@ -129,11 +124,9 @@ fn words(line: &str) -> impl Iterator<Item = Range<usize>> {
 
 #[cfg(test)]
 mod tests {
-    use proptest::collection::vec;
     use proptest::prelude::*;
 
     use super::*;
-    use crate::wire::words::{line, word};
 
     #[test]
     fn mounts_replace_the_volumes_without_a_name() {
@@ -146,20 +139,6 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn written_line_is_read_back(texts in vec("[ -~\né]{0,40}", 0..9)) {
-            let values: Vec<_> = texts.iter().map(|text| word(text)).collect();
-            let flags = values.iter().flat_map(|value| ["-e", value, "--rm"]);
-            let all = [DOCKER, "run", "--net=a"].into_iter().chain(flags).chain(["db:1"]);
-            let text = line(&all.map(str::to_owned).chain(values.clone()).collect::<Vec<_>>());
-
-            let run = RunLine::parse(&text).unwrap();
-            prop_assert_eq!((run.network(), run.image), (Some("a"), "db:1"));
-            prop_assert_eq!(&run.values(&["-e"]).collect::<Vec<_>>(), &values);
-            prop_assert_eq!(&run.arguments, &values);
-            prop_assert_eq!(&run.with_image("db:1"), &text);
-        }
-
         #[test]
         fn any_line_keeps_its_bytes(rest in "[ -~\né]{0,24}") {
             let text = format!("{DOCKER} run {rest}");
