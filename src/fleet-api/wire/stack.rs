@@ -2,8 +2,7 @@
 
 use crate::wire::UnitName;
 
-/// Key of `[Unit]` with the name of the stack that a unit belongs to.
-pub const STACK_KEY: &str = "X-Stack";
+pub use rpc::wire::masks::STACK_KEY;
 
 /// Key of `[Unit]` for a service whose old instance stops before the new one starts. An older daemon would refuse it in
 /// `[X-Service]`.
@@ -11,6 +10,9 @@ pub const STOP_FIRST_KEY: &str = "X-StopFirst";
 
 /// Name of an instance's container, and of its directory below `/run`.
 pub const CONTAINER: &str = "%p-%i";
+
+/// Directory below `/run` that has one with the secrets of each unit.
+pub const SECRETS_FOLDER: &str = "fleet/secrets";
 
 /// Start of the name of a job that prepares a deploy. The service and the stack follow.
 pub const HELPER_PREFIX: &str = "pull.";

@@ -8,6 +8,7 @@ pub mod firewall;
 pub mod isolation;
 pub mod keys_v2;
 pub mod machines;
+pub mod masks;
 pub mod peer_urls;
 pub mod prefixes;
 pub mod recovery;

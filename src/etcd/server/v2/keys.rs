@@ -16,8 +16,8 @@ use crate::trust;
 use crate::trust::rights::{Denied, Rights};
 use base::http::body;
 use base::metrics::GaugeGuard;
-use base::net::tls::RoleHolder;
-use rpc::wire::keys_v2;
+use base::net::tls::{Role, RoleHolder};
+use rpc::wire::{keys_v2, masks};
 use store::Command;
 use store::auth::v2::KeyAccess;
 use store::event::{Action, Code, Event, Outcome, Refusal};
@@ -69,7 +69,9 @@ impl Service {
             trust::check(&self.member, holder, |rights| rights.read_v2(&key)).ok()?;
         }
         match params::parse(params::Method::Get, &key, params) {
-            Ok(KeysRequest::Get { recursive, quorum: false }) => Some(self.get(&key, recursive)),
+            Ok(KeysRequest::Get { recursive, quorum: false }) => {
+                Some(self.get(&key, recursive, Sight::of(holder)))
+            }
             Ok(_) | Err(_) => None,
         }
     }
@@ -112,11 +114,15 @@ impl Service {
             Ok(KeysRequest::Get { quorum: true, .. }) if !self.is_current().await => {
                 self.raft_error("request timed out")
             }
-            Ok(KeysRequest::Get { recursive, .. }) => self.get(key, recursive),
+            Ok(KeysRequest::Get { recursive, .. }) => self.get(key, recursive, Sight::of(holder)),
             Ok(KeysRequest::Wait { recursive, since, extent }) => {
                 let target = WatchTarget { path: key.to_owned(), recursive };
-                let right =
-                    WatchRight { claim, access: KeyAccess { key: "", ..access }, users_changed: 0 };
+                let right = WatchRight {
+                    claim,
+                    access: KeyAccess { key: "", ..access },
+                    sight: Sight::of(holder),
+                    users_changed: 0,
+                };
                 self.wait(target, right, since, extent)
             }
             Ok(KeysRequest::Write { command, no_value_on_success }) => {
@@ -166,7 +172,7 @@ impl Service {
         self.member.barrier(self.deadline).await.is_ok()
     }
 
-    fn get(&self, key: &str, recursive: bool) -> Response {
+    fn get(&self, key: &str, recursive: bool, sight: Sight) -> Response {
         let depth = if recursive { Depth::All } else { Depth::Children };
         let now = self.clock.now();
         let (found, index) = self
@@ -174,7 +180,7 @@ impl Service {
             .read(|machine| (machine.keys_v2.get(key, depth, now), machine.keys_v2.index()));
         self.member.metrics().keys_v2.count(V2Operation::Get, found.is_ok());
         match found {
-            Ok(event) => self.event(StatusCode::OK, index, &event.into()),
+            Ok(event) => self.event(StatusCode::OK, index, &sight.shown(event.into())),
             Err(refusal) => self.refuse(&refusal),
         }
     }
@@ -308,11 +314,32 @@ async fn form_body(request: Request<Body>) -> Result<Bytes, Refusal> {
     body::read(request.into_body()).await.map_err(|error| wrong(error.to_string()))
 }
 
+/// Form in which a client gets values.
+#[derive(Debug, Clone, Copy)]
+enum Sight {
+    Whole,
+    Masked,
+}
+
+impl Sight {
+    fn of(holder: Option<&RoleHolder>) -> Self {
+        if holder.is_some_and(|it| it.role == Role::ReadOnly) { Self::Masked } else { Self::Whole }
+    }
+
+    fn shown(self, mut event: keys_v2::Event) -> keys_v2::Event {
+        if matches!(self, Self::Masked) {
+            masks::mask_event(&mut event);
+        }
+        event
+    }
+}
+
 /// Right of a client to its watch.
 struct WatchRight {
     claim: Claim,
     /// Access without its key, which is that of the watch.
     access: KeyAccess<'static>,
+    sight: Sight,
     /// `Progress::users_changed` at the last check.
     users_changed: u64,
 }
@@ -331,14 +358,15 @@ struct KeysWatch {
 impl KeysWatch {
     /// Encodes a change, and for a batch those that follow it.
     fn lines_from(&self, first: &Event) -> Bytes {
-        let mut lines = to_line(&keys_v2::Event::from(first));
+        let line = |event: &Event| to_line(&self.right.sight.shown(event.into()));
+        let mut lines = line(first);
         let mut next = self.next;
         while self.extent == Extent::Batch
             && lines.len() < BATCH_BYTES_MAX
             && let Ok(Some(event)) =
                 self.service.member.read(|machine| machine.keys_v2.first_change(&self.target, next))
         {
-            lines.push_str(&to_line(&keys_v2::Event::from(&*event)));
+            lines.push_str(&line(&event));
             next = event.index() + 1;
         }
         lines.into()

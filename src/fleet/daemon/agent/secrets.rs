@@ -14,6 +14,7 @@ use crate::daemon::job::Unit;
 use base::cli::context::{NAME_RULE, is_name};
 use base::durable_file::{self, Attributes, WriteError};
 use fleet_api::wire::login;
+use fleet_api::wire::stack::SECRETS_FOLDER;
 use rpc::keys::Keys;
 use rpc::trust_http::TrustError;
 
@@ -59,7 +60,7 @@ pub struct SecretFolder {
 impl SecretFolder {
     /// Uses the directories below `/run`.
     pub fn below(run: &Path) -> Self {
-        Self { values: run.join("fleet/secrets"), units: run.join("systemd/system") }
+        Self { values: run.join(SECRETS_FOLDER), units: run.join("systemd/system") }
     }
 
     fn drop_in(&self, unit: &str) -> PathBuf {

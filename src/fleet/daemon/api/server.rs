@@ -15,6 +15,7 @@ use crate::daemon::api::handlers::{ApiHandler, ApiResponse};
 use crate::daemon::api::routes::Routes;
 use crate::daemon::view::Health;
 use base::http::guard::{Guard, right_for};
+use base::net::tls::Right;
 use base::{go_path, metrics};
 use fleet_api::wire::api::{NO_STORE, READING};
 
@@ -47,10 +48,25 @@ async fn serve(
         return ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], handler.metrics())
             .into_response();
     }
+
+    let may_write = guard.check(&request, Right::Write).is_ok();
     match ready_handler(current).await {
-        Ok(handler) => routes.call(handler, request).await,
+        Ok(handler) if may_write => routes.call(handler, request).await,
+        Ok(handler) => masked(routes.call(handler, request).await).await,
         Err(why) => ApiResponse::error(503, why).into_response(),
     }
+}
+
+/// Returns a response as a client gets it that may only read.
+async fn masked(response: Response) -> Response {
+    let (mut head, body) = response.into_parts();
+    // A handler has made it in memory.
+    let body = axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default();
+    let mut text = String::from_utf8_lossy(&body).into_owned();
+
+    rpc::wire::masks::mask_json(&mut text);
+    head.headers.remove(header::CONTENT_LENGTH);
+    Response::from_parts(head, text.into())
 }
 
 /// Returns the address for a path with `//`, `.` or `..` inside.

@@ -85,9 +85,10 @@ impl Services {
     pub fn put_file(&mut self, name: &UnitName, hash: UnitHash, file: Option<UnitFile>) {
         self.edit(name, |service| {
             match file {
-                Some(file) => service
-                    .units
-                    .insert(hash, Arc::new(Unit::new(service.name.clone(), Arc::new(file)))),
+                Some(file) => service.units.insert(
+                    hash,
+                    Arc::new(Unit::with_hash(service.name.clone(), Arc::new(file), hash)),
+                ),
                 None => service.units.remove(&hash),
             };
         });

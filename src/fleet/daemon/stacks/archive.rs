@@ -49,7 +49,7 @@ impl Archive<'_> {
         let path = self.path(&format!("{TEXTS}/{hash}"));
         let object = document::parsed::<UnitObject>(&*self.registry.keys(), &path).await?;
         let file = object.and_then(|object| UnitFile::parse(&object.raw).ok());
-        Ok(file.map(|file| Arc::new(Unit::new(name.clone(), Arc::new(file)))))
+        Ok(file.map(|file| Arc::new(Unit::with_hash(name.clone(), Arc::new(file), hash))))
     }
 
     pub async fn save_contents(&self, contents: &Contents) -> WriteResult {

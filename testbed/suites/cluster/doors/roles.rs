@@ -117,3 +117,30 @@ fn no_role_passes_a_proxy_or_the_peer_port() {
         }
     }
 }
+
+#[test]
+fn reader_gets_no_value_of_a_stack_by_a_read_or_a_watch() {
+    let site = Site::start("masks-of-readers");
+    check(async {
+        let caller = async |name| {
+            Caller::new(site.member.client, &site.certificates, Proof::Certificate(name)).await
+        };
+        let key = "/v2/keys/_coreos.com/fleet/unit/a";
+        let unit = r"%7B%22Raw%22:%22[Unit]\nX-Stack=a\n[Service]\nExecStart=marker\n%22%7D"
+            .replace('\\', "%5C");
+        for _ in 0..2 {
+            caller("root").await.ask("PUT", &format!("{key}?value={unit}"), "").await;
+        }
+
+        let mut wrong = Vec::new();
+        for (name, sees) in [("reader", false), ("worker", true), ("admin", true)] {
+            for query in ["", "?quorum=true", "?wait=true&waitIndex=1&coreboxBatch=true"] {
+                let answer = caller(name).await.ask("GET", &format!("{key}{query}"), "").await;
+                if answer.contains("marker") != sees || !answer.contains("X-Stack") {
+                    wrong.push(format!("{name} {query}: {answer}"));
+                }
+            }
+        }
+        wrong
+    });
+}
