@@ -240,7 +240,7 @@ fn compare(
     Difference {
         lines: lines.into_iter().flatten().collect(),
         losses: losses.into_iter().filter_map(|(is_lost, text)| is_lost.then_some(text)).collect(),
-        has_old_secret: !returning.is_empty(),
+        has_old_secret: returning.iter().any(|name| !compose::is_part_of_unit(name)),
     }
 }
 

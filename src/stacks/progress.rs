@@ -25,7 +25,7 @@ pub enum Progress<'a> {
 #[derive(Debug, thiserror::Error)]
 pub enum Warning<'a> {
     #[error(
-        "every machine can read the values from `.env`, `env_file` and the shell; only a cluster with \
+        "every machine can read private files and the values from `.env`, `env_file` and the shell; only a cluster with \
          `tls-secret` keeps them as secrets"
     )]
     OpenValues,

@@ -111,6 +111,7 @@ impl Cluster {
         let present_versions = versions_of(stack, present);
         let mut names: BTreeMap<_, _> = versions_of(stack, &service.file)
             .into_iter()
+            .filter(|(label, _)| !compose::is_part_of_unit(label))
             .filter_map(|(label, name)| Some((name, present_versions.get(&label)?.clone())))
             .collect();
 

@@ -61,6 +61,11 @@ impl Session {
             for line in differences.get(service.unit.as_str()).iter().flat_map(|own| &own.lines) {
                 self.output.line(format_args!("  {line}"));
             }
+            if !service.public.is_empty() {
+                let names = Vec::from_iter(service.public.iter().map(String::as_str)).join(", ");
+                self.output
+                    .line(format_args!("  public, since its unit has their values: {names}"));
+            }
         }
         let data = state.data_lines(stack).into_iter().map(|(line, _)| line);
         for line in state.departure_lines(stack, *prunes).into_iter().chain(data) {

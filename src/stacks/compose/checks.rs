@@ -17,7 +17,7 @@ const WITH_IMAGE_INTERVAL: &str = "5s";
 const IMAGE_FAILS: &str = "the check of its image does not pass";
 
 /// Adds `healthcheck`.
-pub(super) fn add(draft: &mut Draft, check: &Item) -> Result<(), Note> {
+pub(super) fn add(draft: &mut Draft, context: &Context<'_>, check: &Item) -> Result<(), Note> {
     check.only(&[
         "test",
         "interval",
@@ -51,7 +51,13 @@ pub(super) fn add(draft: &mut Draft, check: &Item) -> Result<(), Note> {
     if command.is_empty() {
         return Ok(());
     }
-    let command: Vec<_> = command.into_iter().map(check_word).collect();
+
+    let sources = check.get("test").map_or_default(Item::list);
+    let is_private = |text| sources.iter().any(|it| it.is_private && it.text() == Ok(text));
+    let word = |text| {
+        if is_private(text) { draft.private_check_word(context, text) } else { check_word(text) }
+    };
+    let command: Vec<_> = command.into_iter().map(word).collect();
     draft.set("HealthCheck", format_args!("exec:{DOCKER} exec {CONTAINER} {}", command.join(" ")));
     let of = |key, default| check.get(key).map_or(Ok(Duration::from_secs(default)), Item::time);
     let (interval, timeout, start) =
@@ -83,7 +89,7 @@ pub(super) fn add_default(
         deployed.and_then(|file| file.values(SECTION, "HealthCheck").next()).unwrap_or_default();
     let image = context.known.images.get(&draft.key);
     let counts = image.map_or(old.contains(IMAGE_FAILS), |image| image.has_check)
-        && context.edition == Edition::Present
+        && context.edition != Edition::First
         && port.parse::<u16>().is_ok()
         && !draft.flags.iter().any(|flag| flag == "--no-healthcheck");
     // The check may never have passed, and must not stop an image that serves.

@@ -44,16 +44,23 @@ struct Walk<'a> {
     /// `true` once a file has needed another owner or mode than that edition gives.
     differs: bool,
     owners: Owners,
+    /// `true` within a directory that others may not enter.
+    is_closed: bool,
     /// Place of the mount.
     item: &'a Item,
 }
+
+/// Files by path, each with its mode. A directory has no content.
+type Archive = BTreeMap<String, (u32, Option<Vec<u8>>)>;
 
 /// Copies of one service.
 pub(super) struct Copies<'a> {
     context: &'a Context<'a>,
     service: &'a Item,
-    /// Files of the archive by path, each with its mode. A directory has no content.
-    files: BTreeMap<String, (u32, Option<Vec<u8>>)>,
+    files: Archive,
+    /// Those that only the service's machines get.
+    private_files: Archive,
+    has_private_files: bool,
     archive_bytes: usize,
     /// Commands after it is unpacked.
     pub(super) later: Vec<String>,
@@ -68,6 +75,8 @@ impl<'a> Copies<'a> {
             context,
             service,
             files: BTreeMap::new(),
+            private_files: BTreeMap::new(),
+            has_private_files: false,
             archive_bytes: 0,
             later: Vec::new(),
             count: 0,
@@ -76,13 +85,7 @@ impl<'a> Copies<'a> {
     }
 
     /// Adds an element of `configs` or of `secrets`, which is the `kind`.
-    pub(super) fn file(
-        &mut self,
-        draft: &mut Draft,
-        kind: &str,
-        item: &Item,
-        notes: &mut Notes,
-    ) -> Result<(), Note> {
+    pub(super) fn file(&mut self, draft: &mut Draft, kind: &str, item: &Item) -> Result<(), Note> {
         let key = item.get("source").unwrap_or(item).text()?;
         let own = self.context.root.get(kind).and_then(|all| all.get(key));
         let own = own.ok_or_else(|| item.note(format!("`{kind}` at the top has no `{key}`")))?;
@@ -120,11 +123,15 @@ impl<'a> Copies<'a> {
         } else {
             let content = content
                 .ok_or_else(|| own.note("a config needs `file`, `content` or `environment`"))?;
-            if own.get("environment").is_some() || own.get("content").is_some_and(Item::has_private)
-            {
-                notes.warn(own.note("every machine can read the variables in a config; use `secrets` for a password"));
-            }
             self.add_file(&copy, mode, Some(content), item)?;
+
+            let file = own.get("file").and_then(|file| Some(file.path(file.text().ok()?)));
+            if own.get("environment").is_some()
+                || own.get("content").is_some_and(Item::has_private)
+                || file.is_some_and(|path| self.is_private(&path))
+            {
+                self.make_private(&copy);
+            }
         }
         if let owner @ ([Some(_), _] | [_, Some(_)]) = [item.text_of("uid")?, item.text_of("gid")?]
         {
@@ -236,9 +243,15 @@ impl<'a> Copies<'a> {
     ) -> Result<String, Note> {
         let name = self.next_name();
         let top = self.context.project.files.access(path).filter(|_| purpose == Purpose::Data);
-        let has_owners = self.context.edition == Edition::Present;
-        let mut walk =
-            Walk { purpose, has_owners, differs: false, owners: Owners::like(top), item };
+        let has_owners = self.context.edition != Edition::First;
+        let mut walk = Walk {
+            purpose,
+            has_owners,
+            differs: false,
+            owners: Owners::like(top),
+            is_closed: false,
+            item,
+        };
         self.add_tree(&name, path, &mut walk, notes)?;
 
         let commands = walk.owners.commands(&name);
@@ -262,25 +275,35 @@ impl<'a> Copies<'a> {
             Found::File { bytes, is_executable } => {
                 let text = String::from_utf8_lossy(&bytes);
                 advice::of_copy(path, &text, item, self.context.stack, notes);
-                if text.contains("PRIVATE KEY-----") || self.is_private(path) {
-                    notes.warn(item.note(format!(
-                        "every machine can read the copy of `{path}`; use `secrets`"
-                    )));
-                }
+                let is_private =
+                    walk.is_closed || text.contains("PRIVATE KEY-----") || self.is_private(path);
                 let mode = self.mode_of(
                     name,
                     path,
                     (if is_executable { 0o755 } else { 0o644 }, false),
                     walk,
                 );
-                self.add_file(name, mode, Some(bytes), item)
+                self.add_file(name, mode, Some(bytes), item)?;
+                if is_private {
+                    self.make_private(name);
+                }
+                Ok(())
             }
             Found::Directory(names) => {
                 let mode = self.mode_of(name, path, (0o755, true), walk);
                 self.add_file(name, mode, None, item)?;
-                names.iter().try_for_each(|part| {
-                    self.add_tree(&format!("{name}/{part}"), &format!("{path}/{part}"), walk, notes)
-                })
+
+                let is_closed = walk.is_closed || self.is_closed(path, 0o711);
+                for part in names {
+                    walk.is_closed = is_closed;
+                    self.add_tree(
+                        &format!("{name}/{part}"),
+                        &format!("{path}/{part}"),
+                        walk,
+                        notes,
+                    )?;
+                }
+                Ok(())
             }
         }
     }
@@ -316,13 +339,26 @@ impl<'a> Copies<'a> {
         usual
     }
 
-    /// Returns `true` for a file of variables, and for that of a secret.
+    fn is_closed(&self, path: &str, usual: u32) -> bool {
+        self.context.project.files.access(path).is_some_and(|it| owners::is_closed(it, usual))
+    }
+
+    /// Moves a file into the private archive, if the cluster has secrets.
+    fn make_private(&mut self, name: &str) {
+        self.has_private_files = true;
+        if self.context.hides() {
+            self.private_files.extend(self.files.remove_entry(name));
+        }
+    }
+
+    /// Returns `true` for a file that others may not read, for one of variables, and for that of a secret.
     fn is_private(&self, path: &str) -> bool {
         let secrets =
             self.context.root.get("secrets").and_then(|all| all.entries().ok()).unwrap_or_default();
         let files = secrets.into_iter().filter_map(|(_, own)| own.get("file"));
         let mut files = files.chain(self.service.get("env_file").map_or_default(Item::list));
-        path.ends_with("/.env")
+        self.is_closed(path, 0o644)
+            || path.ends_with("/.env")
             || files.any(|file| file.text().is_ok_and(|name| file.path(name) == path))
     }
 
@@ -342,43 +378,58 @@ impl<'a> Copies<'a> {
         Ok(())
     }
 
-    /// Gives the unit its archive, and the commands that prepare the mounts.
-    pub(super) fn finish(self, draft: &mut Draft) -> std::io::Result<()> {
+    /// Gives the unit its archives, and the commands that prepare the mounts.
+    pub(super) fn finish(self, draft: &mut Draft) -> Result<(), Note> {
+        let pack = |files| {
+            let packed = pack(files).map_err(|error| self.service.note(error))?;
+            Some(packed)
+                .filter(|(bytes, _)| bytes.len() <= ARCHIVE_BYTES_MAX)
+                .ok_or_else(|| self.service.note(format!("{TOO_LARGE}{}", self.import_hint)))
+        };
+
         if !self.files.is_empty() {
-            let mut archive = tar::Builder::new(Vec::new());
-            for (name, (mode, content)) in &self.files {
-                let mut header = tar::Header::new_gnu();
-                header.set_entry_type(if content.is_some() {
-                    tar::EntryType::Regular
-                } else {
-                    tar::EntryType::Directory
-                });
-                let content = content.as_deref().unwrap_or_default();
-                header.set_size(content.len() as u64);
-                header.set_mode(*mode);
-                header.set_mtime(COPY_TIME);
-                header.set_uid(0);
-                header.set_gid(0);
-                archive.append_data(&mut header, name, content)?;
-            }
-            let mut archive = archive.into_inner()?;
-            let mut tar_flags = "-xC";
-            // Another version of the library may compress to other bytes, which is a new version of the service.
-            if archive.len() > ARCHIVE_BYTES_MAX {
-                let mut packed = GzEncoder::new(Vec::new(), Compression::best());
-                packed.write_all(&archive)?;
-                archive = packed.finish()?;
-                tar_flags = "-xzC";
-            }
-            if archive.len() > ARCHIVE_BYTES_MAX {
-                return Err(std::io::Error::other(format!("{TOO_LARGE}{}", self.import_hint)));
-            }
+            let (archive, tar_flags) = pack(&self.files)?;
             draft.archive = archive;
             draft.preparations.push(format!("/usr/bin/tar {tar_flags} {RUNTIME}"));
         }
+        if !self.private_files.is_empty() {
+            let (archive, tar_flags) = pack(&self.private_files)?;
+            draft.add_private_archive(self.context, (&archive, tar_flags), self.service)?;
+        }
+
+        draft.has_private_values |= self.has_private_files;
         draft.preparations.extend(self.later);
         Ok(())
     }
+}
+
+/// Returns the bytes of an archive, and the flags of `tar` that unpack it.
+fn pack(files: &Archive) -> std::io::Result<(Vec<u8>, &'static str)> {
+    let mut archive = tar::Builder::new(Vec::new());
+    for (name, (mode, content)) in files {
+        let mut header = tar::Header::new_gnu();
+        header.set_entry_type(if content.is_some() {
+            tar::EntryType::Regular
+        } else {
+            tar::EntryType::Directory
+        });
+        let content = content.as_deref().unwrap_or_default();
+        header.set_size(content.len() as u64);
+        header.set_mode(*mode);
+        header.set_mtime(COPY_TIME);
+        header.set_uid(0);
+        header.set_gid(0);
+        archive.append_data(&mut header, name, content)?;
+    }
+    let archive = archive.into_inner()?;
+    if archive.len() <= ARCHIVE_BYTES_MAX {
+        return Ok((archive, "-xC"));
+    }
+
+    // Another version of the library may compress to other bytes, which is a new version of the service.
+    let mut packed = GzEncoder::new(Vec::new(), Compression::best());
+    packed.write_all(&archive)?;
+    Ok((packed.finish()?, "-xzC"))
 }
 
 /// Returns the end of a refusal to copy the directory `path`, which is to become the `data`.

@@ -1,6 +1,6 @@
 //! Keeps a deployed unit if its Compose file has not changed, although the translation has.
 //!
-//! A stack is translated in each [`Edition`]. A service that runs the result of the first one keeps it, unless it loses
+//! A stack is translated in each [`Edition`]. A service that runs the result of an earlier one keeps it, unless it loses
 //! data. Its next change brings the present edition.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,11 +15,13 @@ use fleet_api::wire::{UnitFile, UnitOption, image};
 /// Key of `[Unit]` that tells a version from one with the same tag.
 pub(super) const STAMP_KEY: &str = "X-Pulled";
 
-/// Rules of a translation. Only a rule that changes the unit of a file that 0.2.0 accepts has to ask for them.
+/// Rules of a translation. Only a rule that changes the unit of a file that an earlier release accepts has to ask for them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Edition {
     /// Those of release 0.2.0.
     First,
+    /// Those of 0.3.0, which leaves private values in commands and copies.
+    Second,
     Present,
 }
 
@@ -77,8 +79,30 @@ impl<'a> Context<'a> {
     }
 }
 
-/// Returns the service to deploy. `first` is its unit in the first edition.
+/// Returns the service to deploy. `first` is its unit in the first edition, and `second` the service in the second.
 pub(super) fn choose(
+    context: &Context<'_>,
+    present: Finished<'_>,
+    (first, second): (Option<UnitFile>, Option<Finished<'_>>),
+    notes: &mut Notes,
+) -> Service {
+    if let Some(second) = second.filter(|_| present.hides)
+        && let Some(deployed) = context.deployed(&present.service.key)
+    {
+        let mut own = Notes::default();
+        let open = choose_among(context, second, first.clone(), &mut own);
+        if is_same(deployed, &open.file) && open.rescued.is_empty() {
+            notes.warnings.extend(own.warnings);
+            notes.warn(present.item.note(
+                "its deployed unit stays, so that it does not restart; workers can read its variables and files until its next change, such as a new label",
+            ));
+            return open;
+        }
+    }
+    choose_among(context, present, first, notes)
+}
+
+fn choose_among(
     context: &Context<'_>,
     Finished { mut service, improvements, item, .. }: Finished<'_>,
     first: Option<UnitFile>,

@@ -8,6 +8,7 @@ use ring::hmac;
 
 use crate::compose::deployed::{Amendment, Edition, STAMP_KEY};
 use crate::compose::directories::{Directory, Layout};
+use crate::compose::private::{Private, public_variables};
 use crate::compose::project::Project;
 use crate::compose::tree::Item;
 use crate::compose::variables::Asked;
@@ -167,6 +168,7 @@ pub(super) struct Draft {
     /// Secrets that somebody else has set.
     pub(super) outer_secrets: BTreeSet<String>,
     pub(super) has_private_values: bool,
+    pub(super) private: Private,
     /// Effects that the first edition lacks, each as a clause.
     pub(super) improvements: BTreeSet<&'static str>,
 }
@@ -176,6 +178,8 @@ pub(super) struct Finished<'a> {
     pub(super) service: Service,
     pub(super) improvements: BTreeSet<&'static str>,
     pub(super) directories: Vec<Directory>,
+    /// `true` if private values have left its unit.
+    pub(super) hides: bool,
     /// Its place.
     pub(super) item: &'a Item,
 }
@@ -184,12 +188,20 @@ impl Draft {
     /// Returns `true` if the unit is to get an effect that the first edition lacks.
     pub(super) fn improves(&mut self, context: &Context<'_>, effect: &'static str) -> bool {
         self.improvements.insert(effect);
-        context.edition == Edition::Present
+        context.edition != Edition::First
     }
 
     /// Adds a flag with a value.
     pub(super) fn flag(&mut self, flag: &str, value: &str) {
         self.flags.extend([flag.to_owned(), word(value)]);
+    }
+
+    /// Adds a flag whose value is a `start` and a `rest`, which is private if `source` has the value of a variable.
+    pub(super) fn flag_from(&mut self, flag: &str, (start, rest): (&str, &str), source: &Item) {
+        self.flag(flag, &format!("{start}{rest}"));
+        if source.has_private() {
+            self.mark_private(flag, start, rest);
+        }
     }
 
     /// Adds a line of `[X-Service]`.
@@ -235,7 +247,7 @@ impl Draft {
 
     /// Returns the finished service. `item` is its place.
     pub(super) fn finish<'a>(
-        self,
+        mut self,
         context: &Context<'_>,
         item: &'a Item,
     ) -> Result<Finished<'a>, Note> {
@@ -246,6 +258,12 @@ impl Draft {
         lines.list("Unit", EXTERNAL_KEY, &self.external_networks);
         let stops_first = self.stops_first && self.kind == Kind::Replicated;
         lines.list("Unit", STOP_FIRST_KEY, stops_first.then_some("true"));
+        // `LoadCredential=` fails a start without the file, and no stop needs it.
+        lines.list(
+            "Service",
+            "EnvironmentFile",
+            self.hide(context, item)?.map(|path| format!("-{path}")),
+        );
         self.add_commands(context, &mut lines);
         self.add_placement(context, &mut lines);
         lines.list(FLEET_SECTION, "Secret", self.secrets.keys().chain(&self.outer_secrets));
@@ -277,6 +295,7 @@ impl Draft {
             external: &self.external & &self.data,
             shared: &self.shared & &self.data,
             variables: self.variables,
+            public: public_variables(item),
             lacks_env_file: self.lacks_env_file,
             kept: self.kept,
             rescued: self.rescued,
@@ -286,6 +305,7 @@ impl Draft {
             service,
             improvements: self.improvements,
             directories: self.directories,
+            hides: self.private.has_moved,
             item,
         })
     }

@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use crate::compose::draft::{Context, Draft};
+use crate::compose::private::ARGUMENT;
 use crate::compose::tree::{Item, Value};
-use crate::compose::{MASK, Note, Notes};
+use crate::compose::{Note, Notes};
 use base::shell::quoted;
 use fleet_api::wire::words::{split, word};
+use rpc::wire::masks::MASK;
 
 /// Way in which a value becomes flags.
 #[derive(Debug, Clone, Copy)]
@@ -62,6 +64,16 @@ const FLAGS: [(&str, &str, Shape); 35] = [
     ("working_dir", "--workdir", Texts),
 ];
 
+/// Keys with texts that the cluster reads in the unit, since they give rights or reach other stacks.
+const PUBLIC_KEYS: [&str; 7] =
+    ["cap_add", "cgroup", "device_cgroup_rules", "devices", "dns_search", "security_opt", "tmpfs"];
+
+/// Returns `true` for the key of a flag whose variables stay out of the unit.
+pub(super) fn is_hidden(key: &str) -> bool {
+    !PUBLIC_KEYS.contains(&key)
+        && FLAGS.iter().any(|(own, _, shape)| *own == key && matches!(shape, Texts | Pairs))
+}
+
 /// Returns the flags for a value.
 pub(super) fn of(flag: &str, shape: Shape, item: &Item) -> Result<Vec<String>, Note> {
     let mut values = Vec::new();
@@ -91,7 +103,16 @@ pub(super) fn of(flag: &str, shape: Shape, item: &Item) -> Result<Vec<String>, N
 pub(super) fn add(draft: &mut Draft, key: &str, item: &Item) -> Result<(), Note> {
     let (_, flag, shape) =
         FLAGS.iter().find(|row| row.0 == key).ok_or_else(|| item.unsupported())?;
-    draft.flags.extend(of(flag, *shape, item)?.iter().map(|text| word(text)));
+    let texts = of(flag, *shape, item)?;
+    if !is_hidden(key) {
+        draft.flags.extend(texts.iter().map(|text| word(text)));
+        return Ok(());
+    }
+
+    for [_, value] in texts.as_chunks().0 {
+        let name_end = value.find('=').filter(|_| matches!(shape, Pairs)).map_or(0, |at| at + 1);
+        draft.flag_from(flag, value.split_at(name_end), item);
+    }
     Ok(())
 }
 
@@ -112,28 +133,37 @@ pub(super) fn add_command(
     service: &Item,
     notes: &mut Notes,
 ) -> Result<(), Note> {
-    let mut words = |item: &Item| {
-        let Value::Text(text) = &item.value else {
-            return item.list().iter().map(|word| word.text().map(str::to_owned)).collect();
-        };
-        let (words, operator) = split(text).ok_or_else(|| item.note("a quote is not closed"))?;
-        if let Some(operator) = operator {
-            notes.warn(
-                item.note(format!("no shell runs it, so it ends at `{operator}`; use `sh -c`")),
-            );
-        }
-        Ok::<Vec<_>, _>(words)
-    };
-    let mut entrypoint = service.get("entrypoint").map(&mut words).transpose()?;
+    let mut entrypoint = service.get("entrypoint").map(|it| words_of(it, notes)).transpose()?;
     if let Some(entrypoint) = &mut entrypoint {
-        let program = if entrypoint.is_empty() { String::new() } else { entrypoint.remove(0) };
-        draft.flag("--entrypoint", &program);
+        let first = (!entrypoint.is_empty()).then(|| entrypoint.remove(0));
+        match first {
+            Some((program, source)) => draft.flag_from("--entrypoint", ("", &program), source),
+            None => draft.flag("--entrypoint", ""),
+        }
     }
     draft.entry_words = entrypoint.as_ref().map(Vec::len);
-    let command = service.get("command").map(&mut words).transpose()?;
-    draft.arguments =
-        entrypoint.into_iter().chain(command).flatten().map(|text| word(&text)).collect();
+
+    let command = service.get("command").map(|it| words_of(it, notes)).transpose()?;
+    for (text, source) in entrypoint.into_iter().chain(command).flatten() {
+        draft.arguments.push(word(&text));
+        if source.is_private {
+            draft.mark_private(ARGUMENT, "", &text);
+        }
+    }
     Ok(())
+}
+
+/// Returns the words of a command, each with the item that has it.
+fn words_of<'a>(item: &'a Item, notes: &mut Notes) -> Result<Vec<(String, &'a Item)>, Note> {
+    let Value::Text(text) = &item.value else {
+        return item.list().iter().map(|word| Ok((word.text()?.to_owned(), word))).collect();
+    };
+
+    let (words, operator) = split(text).ok_or_else(|| item.note("a quote is not closed"))?;
+    if let Some(operator) = operator {
+        notes.warn(item.note(format!("no shell runs it, so it ends at `{operator}`; use `sh -c`")));
+    }
+    Ok(words.into_iter().map(|word| (word, item)).collect())
 }
 
 /// Variables of a container, each with `true` if its value is not in the Compose file itself.

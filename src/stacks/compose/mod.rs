@@ -28,6 +28,7 @@ mod owners;
 mod peers;
 mod placement;
 mod ports;
+mod private;
 mod project;
 mod restart;
 mod service;
@@ -47,11 +48,9 @@ pub use draft::versioned_secret;
 use fleet_api::wire::backups::Policy;
 use fleet_api::wire::{UnitFile, UnitName, image};
 pub use networks::{Deployed as DeployedNetwork, EXTERNAL_KEY};
+pub use private::is_part_of_unit;
 pub use project::variables_in;
 pub use stack::translate;
-
-/// Text that stands for a value which is not shown.
-const MASK: &str = "(hidden)";
 
 /// Longest file that is read, in bytes.
 pub const FILE_BYTES_MAX: usize = 1 << 20;
@@ -244,6 +243,8 @@ pub struct Service {
     pub shared: BTreeSet<String>,
     /// Variables that its keys have asked for.
     pub variables: variables::Asked,
+    /// Those whose values stand in its unit.
+    pub public: BTreeSet<String>,
     /// `true` if an `env_file` that is not required is missing.
     pub lacks_env_file: bool,
     /// Volumes that keep a `VOLUME` of the image or a volume without a name, by their paths in the container.
@@ -275,6 +276,7 @@ impl Service {
             external: BTreeSet::new(),
             shared: BTreeSet::new(),
             variables: BTreeMap::new(),
+            public: BTreeSet::new(),
             lacks_env_file: false,
             kept: BTreeMap::new(),
             rescued: BTreeMap::new(),

@@ -74,7 +74,7 @@ impl<'a> Mounts<'a> {
         }
         for kind in ["configs", "secrets"] {
             for item in list(kind) {
-                let result = copies.file(draft, kind, item, notes);
+                let result = copies.file(draft, kind, item);
                 notes.take(result);
             }
         }
@@ -82,7 +82,7 @@ impl<'a> Mounts<'a> {
             let result = copies.seccomp_profile(draft, item, notes);
             notes.take(result);
         }
-        notes.take(copies.finish(draft).map_err(|error| service.note(error)));
+        notes.take(copies.finish(draft));
     }
 
     /// Adds an element of `volumes`.
@@ -202,10 +202,12 @@ impl<'a> Mounts<'a> {
         let mut words = [DOCKER, "volume", "create", name].map(word).to_vec();
         for (key, value) in options.entries()? {
             let text = if key == "device" { &device } else { value.text()? };
-            words.extend(["--opt".to_owned(), word(&format!("{key}={text}"))]);
-            if value.is_private && self.context.known.salt.is_some() {
-                notes.warn(value.note("every machine can read the variables in it"));
-            }
+            let option = if value.is_private && !["device", "type"].contains(&key) {
+                self.draft.private_word(self.context, &format!("{key}="), text)
+            } else {
+                word(&format!("{key}={text}"))
+            };
+            words.extend(["--opt".to_owned(), option]);
         }
         self.draft.preparations.push(line(&words));
 

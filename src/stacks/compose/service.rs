@@ -6,12 +6,10 @@ use crate::compose::draft::{Context, Draft, Kind, Network};
 use crate::compose::mounts::Mounts;
 use crate::compose::tree::{Item, Value};
 use crate::compose::{
-    Known, MASK, Note, Notes, Request, advice, build, checks, flags, networks, peers, placement,
-    ports, traefik, unused,
+    Note, Notes, advice, build, checks, flags, networks, peers, placement, ports, traefik, unused,
 };
 use base::docker::RESOLVER;
 use fleet_api::wire::service::is_dns_name;
-use fleet_api::wire::words::word;
 
 /// Keys that other steps read.
 const ELSEWHERE: [&str; 18] = [
@@ -74,7 +72,7 @@ pub(super) fn read(
     notes.refusals.extend(results.into_iter().filter_map(Result::err));
     for (key, item) in notes.take(service.entries()).unwrap_or_default() {
         if !ELSEWHERE.contains(&key) && !matches!(item.value, Value::Null) {
-            let result = read_key(&mut draft, key, item, notes);
+            let result = read_key(&mut draft, context, (key, item), notes);
             notes.take(result);
         }
     }
@@ -87,42 +85,19 @@ pub(super) fn read(
         networks::warn_of_escapes(&draft, service, notes);
     }
     advice::of_service(&draft, service, context.stack, notes);
-
-    private_commands(&mut draft, context, service, notes);
     draft
 }
 
-/// Warns of the commands that have the value of a variable, and masks them if the unit is only shown.
-fn private_commands(draft: &mut Draft, context: &Context<'_>, service: &Item, notes: &mut Notes) {
-    let (Known { salt, .. }, Request { masks, .. }) = (context.known, context.request);
-    let check = service.get("healthcheck").and_then(|check| check.get("test"));
-    let [command, entrypoint, check] = [service.get("command"), service.get("entrypoint"), check]
-        .map(|item| item.filter(|item| item.has_private() && (salt.is_some() || *masks)));
-    for item in [command, entrypoint, check].into_iter().flatten() {
-        notes.warn(item.note(
-            "every machine can read the variables in it; `$$NAME` leaves one to the container",
-        ));
-    }
-
-    if *masks && command.or(entrypoint).is_some() {
-        draft.arguments = vec![word(MASK)];
-    }
-    let program = draft.flags.iter_mut().skip_while(|flag| *flag != "--entrypoint").nth(1);
-    if let Some(program) = program.filter(|_| *masks && entrypoint.is_some()) {
-        *program = word(MASK);
-    }
-    for (key, value) in &mut draft.options {
-        if *masks && check.is_some() && key == "HealthCheck" {
-            *value = format!("exec:{MASK}");
-        }
-    }
-}
-
-fn read_key(draft: &mut Draft, key: &str, item: &Item, notes: &mut Notes) -> Result<(), Note> {
+fn read_key(
+    draft: &mut Draft,
+    context: &Context<'_>,
+    (key, item): (&str, &Item),
+    notes: &mut Notes,
+) -> Result<(), Note> {
     match key {
         "deploy" => deploy(draft, item, notes)?,
         "expose" => ports::expose(draft, item)?,
-        "healthcheck" => checks::add(draft, item)?,
+        "healthcheck" => checks::add(draft, context, item)?,
         "ports" => item.list().iter().try_for_each(|port| ports::publish(draft, port, notes))?,
         "pull_policy" => item.text()?.clone_into(&mut draft.pull_policy),
         "scale" => draft.set("Instances", item.text()?),
@@ -248,7 +223,7 @@ fn labels(
     for (name, item) in
         labels.iter().filter(|(name, _)| !name.to_lowercase().starts_with(traefik::PREFIX))
     {
-        draft.flag("--label", &format!("{name}={}", item.text()?));
+        draft.flag_from("--label", (&format!("{name}="), item.text()?), item);
     }
     // A route of its own is the way around a label that is refused.
     let has = |key| {

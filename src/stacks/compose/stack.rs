@@ -99,9 +99,16 @@ fn fill(
 
     let mut first: BTreeMap<_, _> =
         first.into_iter().map(|it| (it.service.key, it.service.file)).collect();
-    for finished in read_all(&context, &active, &inactive, notes)? {
-        let first = first.remove(&finished.service.key);
-        stack.services.push(deployed::choose(&context, finished, first, notes));
+    let present = read_all(&context, &active, &inactive, notes)?;
+    let mut second = BTreeMap::new();
+    if present.iter().any(|it| it.hides && context.deployed(&it.service.key).is_some()) {
+        let context = Context { edition: Edition::Second, ..context };
+        let all = read_all(&context, &active, &inactive, &mut Notes::default())?;
+        second.extend(all.into_iter().map(|it| (it.service.key.clone(), it)));
+    }
+    for finished in present {
+        let earlier = (first.remove(&finished.service.key), second.remove(&finished.service.key));
+        stack.services.push(deployed::choose(&context, finished, earlier, notes));
     }
     if notes.refusals.is_empty() {
         stack.backup = backup::read(&root, &stack.name, &stack.services)?;

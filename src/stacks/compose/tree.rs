@@ -1,6 +1,6 @@
 //! Compose files as one tree. Each value knows its place, and has its variables replaced.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -193,18 +193,28 @@ impl Item {
 
     /// Returns `true` if it or a part of it has the value of a variable.
     pub(super) fn has_private(&self) -> bool {
-        self.is_private
-            || matches!(&self.value, Value::List(all) if all.iter().any(Self::has_private))
+        self.is_private || self.parts().any(Self::has_private)
+    }
+
+    /// Adds the variables whose values it and its parts have.
+    pub(super) fn add_private(&self, all: &mut BTreeSet<String>) {
+        all.extend(self.used.iter().filter(|_| self.is_private).flat_map(|used| used.set.clone()));
+        self.parts().for_each(|part| part.add_private(all));
+    }
+
+    fn parts(&self) -> impl Iterator<Item = &Self> {
+        let (list, map) = match &self.value {
+            Value::List(parts) => (&parts[..], None),
+            Value::Map(parts) => (&[][..], Some(parts)),
+            Value::Null | Value::Text(_) => (&[][..], None),
+        };
+        list.iter().chain(map.into_iter().flat_map(BTreeMap::values))
     }
 
     /// Adds the variables that it and its parts have asked for.
     pub(super) fn add_asked(&self, all: &mut Asked) {
         all.extend(self.used.iter().flat_map(|used| used.asked.clone()));
-        match &self.value {
-            Value::List(parts) => parts.iter().for_each(|part| part.add_asked(all)),
-            Value::Map(parts) => parts.values().for_each(|part| part.add_asked(all)),
-            Value::Null | Value::Text(_) => {}
-        }
+        self.parts().for_each(|part| part.add_asked(all));
     }
 
     /// Returns `true` for an empty text, unless a variable without a value and a default has made it so.

@@ -260,7 +260,7 @@ fn deploy_under_load(desk: &Desk) {
     });
 }
 
-/// Seeded values go through systemd and Docker: as arguments, as variables of the unit, as secrets, and into a check.
+/// Seeded values go through systemd and Docker: as arguments and variables, in the unit and from secrets, and into a check.
 fn other_stack(desk: &Desk) {
     let parts = [
         "$", "%", "%i", "${A}", "\"", "'", "\\", "\n", "\t", " ", ";", "#", "é", "\u{2028}", "a",
@@ -285,9 +285,10 @@ fn other_stack(desk: &Desk) {
     let command: Vec<_> = ["sh".into(), "-c".into(), print, "sh".into()]
         .into_iter()
         .chain(values.iter().map(escaped))
+        .chain((0..values.len()).map(|number| format!("${{S{number}}}")))
         .collect();
     let check = format!(
-        "[ \"$$U0\" = {} ] && [ \"$$U1\" = {} ]\n",
+        "[ \"$$U0\" = {} ] && [ \"$$U1\" = {} ] && grep ${{WORD}} /data/first\n",
         escaped(&quoted(&values[0])),
         escaped(&quoted(&values[1]))
     );
@@ -297,12 +298,15 @@ fn other_stack(desk: &Desk) {
         "ask": {"image": registry::IMAGE, "secrets": ["key"], "user": "7", "x-service": {"HealthyAfter": "0", "StopAfter": "0"}},
     }, "secrets": {"key": {"file": "seed/first"}}});
     std::fs::write(desk.operator.home.join("other.yaml"), file.to_string()).unwrap();
-    desk.run(&format!("{shell}mkdir seed; echo seeded > seed/first; seq 40000 > seed/large; fleetctl deploy other.yaml"));
+    desk.run(&format!("{shell}mkdir seed; echo seeded > seed/first; chmod 600 seed/first; seq 40000 > seed/large
+        WORD=seeded fleetctl deploy other.yaml
+        fleetctl cat db.other@.service > unit; ! {{ cat unit; sed -n 's/^StandardInputData=//p' unit | base64 -d | gzip -dcf; }} | grep -a seeded"));
     let ask =
         "fleetctl exec ask.other -- sh -c 'cat /run/secrets/key && wget -qO- db/first db/got'";
     let got = desk.operator.until(&with_agent(ask), SOON).unwrap();
     let variables = values.iter().flat_map(|value| [value, value]);
-    let expected: Vec<_> = values.iter().chain(variables).map(String::as_str).chain([""]).collect();
+    let expected: Vec<_> =
+        values.iter().chain(&values).chain(variables).map(String::as_str).chain([""]).collect();
     assert_eq!(got, format!("seeded\nseeded\n{}", expected.join("\0")));
     desk.run("fleetctl destroy other.yaml");
 }

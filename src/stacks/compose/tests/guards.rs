@@ -56,3 +56,49 @@ fn deployed_container_becomes_a_stranger_only_for_a_reason() {
         is_stranger([].into(), "labels: [new]") && is_stranger([new.unit.to_string()].into(), "")
     );
 }
+
+const PRIVATE: &str =
+    "services: {a: {image: 'a:${TAG}', user: '${A}', labels: {token: 'x${A}', open: seen},
+    entrypoint: ['${A}'], command: [serve, '${B}'], healthcheck: {test: 'ping ${A}'},
+    configs: [c], volumes: ['./key.pem:/key.pem:ro', 'share:/share']}}
+configs: {c: {content: '${A}'}}
+volumes: {share: {driver_opts: {type: cifs, device: //nas/a, o: 'password=${A}'}}}";
+
+fn with_private_values(known: Known, tag: &str) -> Stack {
+    let variables = format!("A=marker\nTAG={tag}\nB='a \"marker\" $1 `2` \\ '");
+    let key = "-----BEGIN PRIVATE KEY-----\nmarker";
+    stack_of(known, &[("c.yaml", PRIVATE), (".env", &variables), ("key.pem", key)])
+}
+
+#[test]
+fn private_values_and_files_are_only_in_secrets() {
+    let stack = with_private_values(Known { salt: Some(vec![1]), ..Known::default() }, "1");
+    let (text, service) = (&texts(&stack)[0], &stack.services[0]);
+
+    assert!(!text.contains("marker") && !text.contains("StandardInputData"), "{text}");
+    has_all(
+        text,
+        &["--label open=seen", "\"token=${COREBOX_VALUE_", "a:1 serve \"${COREBOX_VALUE_6}\""],
+    );
+    has_all(
+        text,
+        &["\nEnvironmentFile=-/run/fleet/secrets/%n/shop.a--values.", "=exec:. /run/fleet/"],
+    );
+    assert_eq!(Vec::from_iter(&service.public), ["TAG"]);
+
+    let secrets: Vec<_> =
+        service.secrets.values().map(|it| String::from_utf8_lossy(&it.0)).collect();
+    assert_eq!(Vec::from_iter(secrets.iter().map(|it| it.matches("marker").count())), [2, 6]);
+    has_all(&secrets[1], &["COREBOX_VALUE_6=\"a \\\"marker\\\" \\$1 \\`2\\` \\\\ \"\n"]);
+}
+
+#[test]
+fn unit_with_private_values_stays_until_its_next_change() {
+    let open = with_private_values(Known::default(), "1");
+    let known = || Known { salt: Some(vec![1]), ..after(&open) };
+
+    let same = with_private_values(known(), "1");
+    assert_eq!(texts(&same), texts(&open));
+    assert!(same.services[0].secrets.is_empty() && said(&same).contains("workers can read"));
+    assert!(!texts(&with_private_values(known(), "2"))[0].contains("marker"));
+}
