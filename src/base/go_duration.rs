@@ -22,6 +22,12 @@ pub fn parse(text: &str) -> Option<Duration> {
     (!text.is_empty()).then_some(total)
 }
 
+/// Returns the seconds of an age on a command line: such a duration, or days as in `90d`.
+pub fn age(text: &str) -> Option<u64> {
+    let days = || Some(u64::from(text.strip_suffix('d')?.parse::<u32>().ok()?) * 24 * 3_600);
+    parse(text).map(|age| age.as_secs()).or_else(days)
+}
+
 fn unit_secs(unit: &str) -> Option<f64> {
     Some(match unit {
         "ns" => 1e-9,

@@ -9,9 +9,7 @@ use serde::Serialize;
 use crate::admin::rotation::{self, short_key};
 use crate::admin::{founding, tokens};
 use crate::cli::settings::{configured_keys, spread, write_to_folder};
-use crate::cli::{
-    by, context, format, group, name_argument, option, seconds, switch, text, texts, verb,
-};
+use crate::cli::{by, context, format, group, name_argument, option, switch, text, texts, verb};
 use crate::error::{CommandError, Result, invalid};
 use crate::machines::{self, printable};
 use crate::settings::{self, Draft, logins};
@@ -116,7 +114,7 @@ pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Resu
 
 fn parse_age(text: &str) -> std::result::Result<u64, String> {
     let is_possible = |seconds: &u64| (1..=AGE_SECONDS_MAX).contains(seconds);
-    seconds(text)
+    base::go_duration::age(text)
         .filter(is_possible)
         .ok_or_else(|| "write `12h` or `90d`, up to ten years".to_owned())
 }

@@ -94,12 +94,6 @@ fn directory_option() -> Arg {
     option("directory", "DIR", DIRECTORY_HELP)
 }
 
-/// Reads a time such as `90d` or `1h30m`.
-fn seconds(text: &str) -> Option<u64> {
-    let days = || Some(u64::from(text.strip_suffix('d')?.parse::<u16>().ok()?) * 24 * 3_600);
-    base::go_duration::parse(text).map(|age| age.as_secs()).or_else(days)
-}
-
 /// Returns the words that name the author of a grant, if that is known.
 fn by(author: &str) -> String {
     if author.is_empty() {

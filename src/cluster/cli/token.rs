@@ -4,7 +4,7 @@ use clap::{ArgMatches, Command, value_parser};
 
 use crate::admin::tokens::{self, ValidToken, valid};
 use crate::cli::settings::remember_revocation;
-use crate::cli::{format, group, list, name_argument, option, seconds, text, texts, verb};
+use crate::cli::{format, group, list, name_argument, option, text, texts, verb};
 use crate::error::{CommandError, Result, invalid};
 use crate::machines::printable;
 use crate::store::Store;
@@ -90,7 +90,7 @@ pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Resu
 fn request(matches: &ArgMatches) -> Result<NewToken> {
     let ttl = match text(matches, "ttl") {
         NEVER => None,
-        typed => match seconds(typed) {
+        typed => match base::go_duration::age(typed) {
             Some(seconds) => Some(seconds),
             None => {
                 return invalid(format!(

@@ -105,9 +105,7 @@ pub(crate) fn commands() -> [Command; 9] {
 
 /// Returns a Unix time.
 pub(crate) fn parse_time(text: &str) -> Result<u64, &'static str> {
-    let days = text.strip_suffix('d').and_then(|days| days.parse::<u32>().ok());
-    let ago = days.map(|days| u64::from(days) * 24 * 3_600);
-    if let Some(ago) = ago.or_else(|| base::go_duration::parse(text).map(|ago| ago.as_secs())) {
+    if let Some(ago) = base::go_duration::age(text) {
         return Ok(now().saturating_sub(ago));
     }
     // As for events, a date is its beginning in UTC.
