@@ -80,6 +80,22 @@ impl Manifest {
         self.point.nested.retain(|name| self.nested.contains_key(name));
     }
 
+    /// Gives its data other names, and leaves out all that has none.
+    pub(crate) fn rename(&mut self, names: &BTreeMap<String, String>) {
+        fn renamed<T>(all: &mut BTreeMap<String, T>, names: &BTreeMap<String, String>) {
+            let new = |(name, value)| Some((names.get(&name)?.clone(), value));
+            *all = std::mem::take(all).into_iter().filter_map(new).collect();
+        }
+
+        for part in &mut self.parts {
+            renamed(&mut part.data, names);
+        }
+        renamed(&mut self.point.sizes, names);
+        let pair = |(inner, outer)| Some((names.get(inner)?.clone(), names.get(outer)?.clone()));
+        self.nested = self.nested.iter().filter_map(pair).collect();
+        self.point.nested = self.nested.keys().cloned().collect();
+    }
+
     pub(crate) fn trees(&self) -> BTreeSet<&str> {
         self.parts.iter().map(|part| &*part.tree).collect()
     }

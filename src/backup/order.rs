@@ -72,6 +72,8 @@ pub(crate) enum Step {
     FindLeftovers(Names),
     /// Remove one of those.
     Discard { name: String, path: String },
+    /// Remove some data for good, with those, once these units have stopped.
+    Erase { name: String, stopped: BTreeSet<String> },
 }
 
 /// Value of `answers/MACHINE/STACK`. A worker may write anything.

@@ -199,6 +199,7 @@ impl Arguments<'_> {
                 consent: self.consent(),
                 reach: Reach { prunes: self.is_set("prune"), takes_over: self.is_set("take-over") },
                 queue: if self.is_set("wait") { Queue::Wait } else { Queue::Refuse },
+                lifetime: self.matches.get_one("expires").copied().unwrap_or_default(),
                 backs_up: !self.is_set("no-backup"),
                 wait_limit: self.wait_limit()?,
             })),
@@ -236,6 +237,7 @@ impl Arguments<'_> {
                 "prune",
                 "take-over",
                 "wait",
+                "expires",
                 "isolate",
                 "no-backup",
             ];

@@ -8,6 +8,10 @@ use crate::data::backups;
 use crate::secret;
 use crate::settings::global_flags;
 use base::cli::output;
+use stacks::expiry::Lifetime;
+
+/// Longest time of `--expires`, in seconds.
+const LIFETIME_MAX: u64 = 366 * 24 * 3_600;
 
 /// Describes the command line.
 pub(crate) fn command() -> Command {
@@ -176,7 +180,7 @@ pub(crate) fn env_file() -> Arg {
         .help("Read the variables of the Compose files from this file [default: .env]")
 }
 
-fn stack_flags() -> [Arg; 15] {
+fn stack_flags() -> [Arg; 16] {
     [
         switch("dry-run").help("Only print the units of the Compose files; this needs no cluster"),
         switch("show-secrets").requires("dry-run").help("Also print the values from `.env`, `env_file` and the shell"),
@@ -206,6 +210,10 @@ fn stack_flags() -> [Arg; 15] {
         switch("prune").help("Destroy the services that have left the Compose files"),
         switch("take-over").help("Replace the services of other stacks that have the same routes"),
         switch("wait").help("Wait for another deploy of the stack, instead of failing"),
+        value("expires")
+            .value_name("AGE")
+            .value_parser(lifetime)
+            .help("Remove a new stack and its own data after a time such as `7d`; `never` keeps it"),
     ]
 }
 
@@ -262,4 +270,11 @@ fn ssh_port() -> Arg {
 
 fn units() -> Arg {
     Arg::new("units").value_name("UNIT").num_args(0..)
+}
+
+fn lifetime(text: &str) -> Result<Lifetime, &'static str> {
+    let age = base::go_duration::age(text).filter(|age| (1..=LIFETIME_MAX).contains(age));
+    let until = age.map(|age| Lifetime::Until(backups::now() + age));
+    let endless = (text == "never").then_some(Lifetime::Endless);
+    until.or(endless).ok_or("write `12h` or `7d`, up to a year, or `never`")
 }

@@ -54,6 +54,30 @@ pub async fn apply<O: Observer>(
     Ok(())
 }
 
+/// Removes the services of a stack, with its releases, commands and secrets. Returns `false` if it has no services.
+pub async fn destroy<O: Observer>(
+    cluster: &Cluster,
+    stack: &str,
+    observer: &mut O,
+) -> std::result::Result<bool, O::Error> {
+    let units = async {
+        cluster.remove_preflights(stack).await?;
+        // First, so that a release under way makes no service anew.
+        cluster.fleet.forget_stack(stack).await.map_err(StackError::fleet("Error destroying"))?;
+
+        let members = cluster.members(stack).await?.into_iter();
+        let (services, files): (Vec<_>, Vec<_>) = members.map(|it| (it.service, it.file)).unzip();
+        cluster.warn_of_neighbours(stack, [&Vec::from_iter(&files), &[]], observer).await?;
+        let commands = cluster.commands_of(&services).await?.into_iter().map(|(unit, _)| unit.name);
+        Ok(Vec::from_iter(commands.chain(services.iter().map(|service| service.name.clone()))))
+    };
+    let units = units.await.map_err(|error| observer.fail(error))?;
+
+    let removals = units.iter().map(|unit| Step::Remove(unit));
+    let steps: Vec<_> = removals.chain([Step::RemoveUnusedSecrets(stack)]).collect();
+    apply(cluster, &steps, observer).await.map(|()| !units.is_empty())
+}
+
 impl Facts {
     /// Hands the prepared release over to the cluster. Returns the record, which has no rollout if nothing changes.
     pub async fn commit(&self, cluster: &Cluster) -> Result<StackRecord> {

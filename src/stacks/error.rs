@@ -40,6 +40,8 @@ pub enum StackError {
         "Error storing variables: those of a stack have at most 64 KiB; put a large value into `secrets`"
     )]
     TooManyVariables,
+    #[error("Nothing is deployed: {0} exists without an end, with services or with backups")]
+    Lasting(String),
     #[error("Service {0} not found")]
     NoService(String),
     #[error("the Compose file is refused")]
@@ -117,6 +119,9 @@ impl Hint for StackError {
             Self::NoReleases => "update the cluster, or use the `corebox` of its version",
             Self::UnknownRelease { stack, .. } => &format!("`corebox history {stack}` lists them"),
             Self::NoStore => HINT_NO_STORE,
+            Self::Lasting(_) => {
+                "only a new stack can expire; `corebox deploy --name OTHER` makes one"
+            }
             Self::NoSecret { name, .. } => &format!("`corebox secret set {name}` stores it"),
             Self::NoData(_) => {
                 "create it on a member, or name its machine by `corebox data use` or `corebox data import`"

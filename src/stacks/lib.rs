@@ -19,6 +19,7 @@ mod checks;
 pub mod cluster;
 pub mod compose;
 pub mod error;
+pub mod expiry;
 pub mod gather;
 mod guards;
 mod images;

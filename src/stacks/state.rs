@@ -244,7 +244,7 @@ impl ClusterState {
     }
 
     /// Returns `true` if data has a machine, or files on one.
-    fn exists(&self, name: &str) -> bool {
+    pub(crate) fn exists(&self, name: &str) -> bool {
         self.data.get(name).is_some_and(|data| {
             let is_found = |state| matches!(state, CopyState::Orphan | CopyState::Doubtful);
             !data.machine.is_empty() || data.copies.iter().any(|copy| is_found(copy.state))

@@ -152,8 +152,13 @@ pub fn push_applications(lab: &Lab) -> Result<(), LabError> {
 
 /// Pushes the stand-in for PostgreSQL as `postgres`, which hides no image of Docker Hub.
 pub fn push_postgres(lab: &Lab) -> Result<(), LabError> {
+    push_postgres_as(lab, ("postgres", "latest"))
+}
+
+/// Pushes it under a name and a tag.
+pub fn push_postgres_as(lab: &Lab, name: (&str, &str)) -> Result<(), LabError> {
     let layer = crate::peers().join("postgres/postgres.tar");
-    push_layer(lab, ("postgres", "latest"), &layer, &application_settings("postgres"))
+    push_layer(lab, name, &layer, &application_settings("postgres"))
 }
 
 /// Pushes the image of the manual's Dockerfile as `patroni`. It also has Python.

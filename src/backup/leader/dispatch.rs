@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 use crate::error::{BackupError, Result, refused};
 use crate::leader::schedule::Due;
 use crate::leader::work::{RETRY_DELAY, Work};
-use crate::leader::{back_up, handover, leftovers, moving, removal, restore, upkeep};
+use crate::leader::{back_up, ending, handover, leftovers, moving, removal, restore, upkeep};
 use fleet_api::wire::backups::{Action, Cause, Job, JobPhase, Retry, Source};
 use rpc::wire::trust::SECRETS;
 
@@ -89,9 +89,10 @@ impl Work<'_> {
             never = self.show_progress() => match never {},
         };
 
-        let is_transfer = action.restore().is_some() || matches!(action, Action::Move { .. });
+        let is_told =
+            action.restore().is_some() || matches!(action, Action::Move { .. } | Action::End);
         let has_question = self.result.lock().question.is_some();
-        if let Some(error) = ended.as_ref().err().filter(|_| is_transfer && !has_question) {
+        if let Some(error) = ended.as_ref().err().filter(|_| is_told && !has_question) {
             self.warn_all(format!("has a failed {}: {}", action.noun(), error.sentence())).await;
         }
         ended
@@ -101,8 +102,9 @@ impl Work<'_> {
         let state = &mut self.state().await?;
         match action {
             Action::Backup(cause) => Box::pin(back_up::run(self, state, *cause)).await,
-            Action::Find { until, is_foreign, only } => {
-                Box::pin(restore::find(self, state, (*until, only), *is_foreign)).await
+            Action::Find { until, is_foreign, only, of } => {
+                let origin = restore::Origin::of(*is_foreign, of.as_deref());
+                Box::pin(restore::find(self, state, (*until, only), origin)).await
             }
             Action::Restore(request) | Action::RestoreData(request) => {
                 Box::pin(restore::run(self, state, request)).await
@@ -118,6 +120,7 @@ impl Work<'_> {
             Action::Drop { name, machine } => {
                 Box::pin(leftovers::drop_all(self, state, name, machine.as_deref())).await
             }
+            Action::End => Box::pin(ending::run(self)).await,
             Action::Exported(copy) => {
                 state.catalog.stranded.retain(|own| own != copy);
                 self.save(state).await

@@ -13,6 +13,7 @@
 mod back_up;
 mod capture;
 mod dispatch;
+mod ending;
 mod handover;
 mod leftovers;
 mod moving;

@@ -77,7 +77,7 @@ pub(super) async fn describe(work: &Work<'_>) -> Result<Vec<SavedService>> {
 }
 
 impl SavedService {
-    fn unit(&self) -> Result<(UnitName, UnitFile)> {
+    pub(super) fn unit(&self) -> Result<(UnitName, UnitFile)> {
         let unit =
             UnitName::parse(&self.name).ok().zip(UnitFile::from_options(self.options.clone()).ok());
         unit.map_or_else(|| refused(format!("the saved unit {} cannot be read", self.name)), Ok)
@@ -175,6 +175,11 @@ pub(super) async fn destroy(work: &Work<'_>) -> Result<()> {
     let steps: Vec<_> =
         members.iter().rev().map(|member| Step::Remove(member.name.as_str())).collect();
     apply(&cluster(work), &steps, &mut Restorer(work)).await
+}
+
+/// Removes the stack as `corebox destroy` does.
+pub(super) async fn destroy_stack(work: &Work<'_>) -> Result<()> {
+    stacks::apply::destroy(&cluster(work), work.stack, &mut Restorer(work)).await.map(drop)
 }
 
 /// Deploys the services of a manifest, with its jobs as done, and waits for them. It can be repeated.

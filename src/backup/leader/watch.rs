@@ -7,9 +7,9 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::Result;
-use crate::leader::Leader;
 use crate::leader::roll_call::{self, Group};
 use crate::leader::schedule::{Due, Overview};
+use crate::leader::{Leader, ending};
 use base::exit::chain;
 use fleet_api::wire::api::Machine;
 use fleet_api::wire::data::Data;
@@ -95,6 +95,9 @@ impl Watcher<'_> {
         let overview = self.overview(has_ended).await?;
         roll_call::ask(leader, &overview, Group::Members).await;
         roll_call::publish(leader).await?;
+        if let Err(error) = ending::order_due(leader).await {
+            tracing::warn!(why = chain(&error), "cannot end the stacks that have expired");
+        }
 
         let roll = leader.roll.lock();
         Ok(overview.agenda(&roll, leader.now()))

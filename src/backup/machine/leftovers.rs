@@ -32,7 +32,7 @@ fn is_leftover(live: &Path, path: &Path) -> bool {
 }
 
 /// Returns the leftovers of the data at a path. A container may have made a link with such a name.
-fn paths(live: &Path) -> Result<Vec<PathBuf>> {
+pub(super) fn paths(live: &Path) -> Result<Vec<PathBuf>> {
     let mut all = Vec::new();
     for directory in live.parent().into_iter().chain([live]).filter(|path| path.is_dir()) {
         all.extend(base::directory::list(directory)?);

@@ -1,4 +1,4 @@
-//! The steps of a restore or a move on the machine that gets the data.
+//! The steps of a restore or a move on the machine that gets the data, and the end of data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,8 +7,8 @@ use std::time::Duration;
 use crate::error::{Result, refused};
 use crate::machine::incoming::Incoming;
 use crate::machine::room::{self, Disk, Need};
-use crate::machine::tree::Tree;
-use crate::machine::{Context, interrupted, live, staging};
+use crate::machine::tree::{self, Tree};
+use crate::machine::{Context, interrupted, leftovers, live, staging};
 use crate::manifest::Saved;
 use crate::order::{Names, Outcome, Parts};
 use crate::program::Program;
@@ -171,6 +171,26 @@ pub(super) async fn exchange(
         Ok(outcome)
     };
     context.turn.blocking(exchange).await
+}
+
+/// Removes some data, its earlier files, and the staging copies of its stack.
+pub(super) async fn erase(context: &Context, name: &str, stopped: &BTreeSet<String>) -> Result<()> {
+    let locks = live::until_unused(&[name.to_owned()].into(), stopped).await?;
+
+    // The files of a volume with driver options are elsewhere, and stay.
+    let (live, stack) = (live::replaceable(name).ok(), context.stack.clone());
+    let remove = move || {
+        let _locks = locks;
+        staging::remove_all(&stack)?;
+        let Some(live) = live else { return Ok(()) };
+        leftovers::paths(&live)?.iter().chain([&live]).try_for_each(|path| tree::remove(path))
+    };
+    context.turn.blocking(remove).await?;
+
+    if data::is_volume(name) {
+        docker(&["volume", "rm", "--force", "--", name]).await?;
+    }
+    Ok(())
 }
 
 /// Erases the live files, and puts those of snapshots in their place. Each attempt begins anew.

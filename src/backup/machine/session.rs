@@ -109,6 +109,9 @@ impl Session {
                 Box::pin(overwrite).await.map(done)
             }
 
+            Step::Erase { name, stopped } => {
+                Box::pin(receiving::erase(context, name, stopped)).await.map(done)
+            }
             Step::FindLeftovers(names) => self.find_leftovers(names).await,
             Step::Discard { name, path } => {
                 let (live, path) = (live::replaceable(name)?, PathBuf::from(path));

@@ -6,7 +6,7 @@
 //! | fetch, verify, overwrite | get the password; read |
 //! | send, receive | use its end of the relay |
 //!
-//! All of that holds only for the stack and the kind of place in its order.
+//! All of that holds only for the repository in its order: its stack, and its kind of place.
 
 use http::Method;
 
@@ -82,7 +82,7 @@ impl<'a> Route<'a> {
         is_name(stack).then_some(Self { kind, stack, target })
     }
 
-    /// Returns `true` if a worker may make this request while it has an order for the stack.
+    /// Returns `true` if a worker may make this request while it has an order.
     pub(super) fn is_granted(&self, method: &Method, order: &Step) -> bool {
         let (repository, adds) = match order {
             Step::Save(repository) | Step::Prime(repository) | Step::SaveFrozen(repository) => {
@@ -91,8 +91,12 @@ impl<'a> Route<'a> {
             Step::Fetch { from, .. } | Step::Verify { from, .. } | Step::Overwrite { from, .. } => {
                 (from, false)
             }
-            Step::Send { .. } => return self.target == Target::Send,
-            Step::Receive(_) => return self.target == Target::Receive,
+            Step::Send { relay, .. } => {
+                return self.target == Target::Send && relay.stack == self.stack;
+            }
+            Step::Receive(relay) => {
+                return self.target == Target::Receive && relay.stack == self.stack;
+            }
             Step::Stage(_)
             | Step::Freeze { .. }
             | Step::Capture
@@ -105,7 +109,8 @@ impl<'a> Route<'a> {
             | Step::Confirm(_)
             | Step::Exchange { .. }
             | Step::FindLeftovers(_)
-            | Step::Discard { .. } => return false,
+            | Step::Discard { .. }
+            | Step::Erase { .. } => return false,
         };
 
         let is_allowed = match self.target {
@@ -124,7 +129,7 @@ impl<'a> Route<'a> {
             | Target::Listing(_)
             | Target::File(..) => [Method::GET, Method::HEAD].contains(method),
         };
-        is_allowed && repository.kind == self.kind
+        is_allowed && repository.kind == self.kind && repository.stack == self.stack
     }
 }
 
@@ -184,7 +189,9 @@ mod tests {
         for order in [verify, Step::Overwrite { from: from.clone(), parts, stopped }] {
             assert_eq!(granted(&order), granted(&fetch));
         }
-        assert!(!Route::parse("/disk/").unwrap().is_granted(&Method::GET, &fetch));
+        for path in ["/disk/", "/disk/other/password"] {
+            assert!(!Route::parse(path).unwrap().is_granted(&Method::GET, &fetch), "{path}");
+        }
         assert!(granted(&Step::Receive(from)).iter().all(|it| it.ends_with("/relay/receive")));
         assert_eq!(granted(&Step::Capture), [""; 0]);
     }

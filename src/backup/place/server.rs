@@ -172,9 +172,9 @@ impl Server {
                 if route.target == Target::Inventory {
                     return Ok(forbidden());
                 }
-                let order =
-                    self.store.read::<Order>(&format!("{ORDERS}/{id}/{}", route.stack)).await?;
-                if !order.is_some_and(|order| route.is_granted(&head.method, &order.step)) {
+                // The order of one stack may read the backup of another.
+                let orders = self.store.list::<Order>(&format!("{ORDERS}/{id}")).await?;
+                if !orders.values().any(|order| route.is_granted(&head.method, &order.step)) {
                     return Ok(forbidden());
                 }
             }

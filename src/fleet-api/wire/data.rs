@@ -15,6 +15,9 @@ use base::sha256::Sha256;
 /// Query parameter that adds the data without a machine to the list.
 pub const ALL: &str = "all";
 
+/// Directory of a machine that has one with the relative directories of each stack.
+pub const STACKS: &str = "/var/lib/fleet/data";
+
 /// Longest name, in bytes.
 const NAME_BYTES_MAX: usize = 250;
 

@@ -72,6 +72,10 @@ pub(crate) fn commands() -> [Command; 9] {
             .requires("directory")
             .help("Read the bucket of another cluster, with the keys in AWS_*"),
         value("directory").value_name("DIR").requires("from").help("Directory of that cluster"),
+        value("into")
+            .value_name("OTHER")
+            .conflicts_with_all(["from", "machine"])
+            .help("Copy only the files, into the data of this other stack; the first one runs on"),
         switch("no-backup").help("Do not back up the present data first"),
         yes(),
     ];
@@ -131,6 +135,7 @@ impl Verb {
                 machine: text("machine"),
                 from: text("from").zip(text("directory").map(PathBuf::from)),
                 only: matches.get_many("only").unwrap_or_default().cloned().collect(),
+                into: text("into"),
                 skips_backup: matches.get_flag("no-backup"),
                 consent: consent(),
             }),

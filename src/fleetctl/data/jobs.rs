@@ -6,14 +6,12 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::session::{CommandResult, Session};
-use fleet_api::wire::backups::{Action, JOBS, Job, JobPhase, JobResult, LEADER};
+use fleet_api::wire::backups::{Action, JOBS, Job, JobPhase, JobResult, LEADER, WAITING_TTL};
 use fleet_api::wire::events::printable;
 use rpc::document;
 use rpc::keys::{Expect, Keys, KeysFailure, Write};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Time for a member to take a job. It covers the choice of another leader.
-const WAITING_TTL: Duration = Duration::from_secs(40);
 /// Time without the store or a leader after which the command gives up.
 const OUTAGE_TIMEOUT: Duration = Duration::from_mins(2);
 /// Interval between two lines of progress, where there is no terminal.

@@ -8,7 +8,7 @@ use crate::data::jobs::JobError;
 use crate::session::{CommandResult, Session};
 use crate::stack::safeguard::NO_BACKUP;
 use base::cli::consent::Consent;
-use base::cli::context::Contexts;
+use base::cli::context::{Contexts, is_name};
 use base::cli::environment;
 use base::clock::Timestamp;
 use base::exit::chain;
@@ -25,6 +25,8 @@ pub(crate) struct RestoreRequest {
     /// Bucket and directory of another cluster.
     pub(crate) from: Option<(String, PathBuf)>,
     pub(crate) only: BTreeSet<String>,
+    /// Other stack that gets the files.
+    pub(crate) into: Option<String>,
     pub(crate) skips_backup: bool,
     pub(crate) consent: Consent,
 }
@@ -81,11 +83,20 @@ impl Session {
     async fn find_and_restore(&mut self, stack: &str, request: RestoreRequest) -> CommandResult {
         let (machine, is_foreign) =
             (self.machine_if_given(request.machine.clone()).await?, request.from.is_some());
-        let find = Action::Find { until: request.until, is_foreign, only: request.only.clone() };
-        let JobResult { point, mut losses, .. } = self.job(stack, find).await?;
-        if !request.only.is_empty() {
+        let of = request.into.as_ref().map(|_| stack.to_owned());
+        if request.into.as_deref().is_some_and(|other| other == stack || !is_name(other)) {
+            return Err(self.refuse("`--into` takes the name of another stack"));
+        }
+        let stack = request.into.as_deref().unwrap_or(stack);
+        let is_partial = of.is_some() || !request.only.is_empty();
+        if is_partial {
             self.refuse_old_leader().await?;
-        } else if self.has_old_leader().await? {
+        }
+
+        let (until, only) = (request.until, request.only.clone());
+        let find = Action::Find { until, is_foreign, only, of: of.clone() };
+        let JobResult { point, mut losses, .. } = self.job(stack, find).await?;
+        if self.has_old_leader().await? {
             losses.push(
                 "a member of 0.3.0 leads the backups, and does not back up the present data first"
                     .to_owned(),
@@ -95,22 +106,33 @@ impl Session {
         let point = point.unwrap_or_default();
 
         // The members know the whole names.
-        let only: BTreeSet<_> =
-            point.sizes.keys().filter(|_| !request.only.is_empty()).cloned().collect();
+        let only: BTreeSet<_> = point.sizes.keys().filter(|_| is_partial).cloned().collect();
         let subject = if only.is_empty() {
             stack.to_owned()
         } else {
             Vec::from_iter(only.clone()).join(", ")
         };
-        self.output.line(format_args!("{subject} returns to its backup of {}", describe(&point)));
+        self.output.line(match &of {
+            Some(source) => {
+                format!("{stack} gets the files in the backup of {source} of {}", describe(&point))
+            }
+            None => format!("{subject} returns to its backup of {}", describe(&point)),
+        });
         let losses: Vec<_> =
             request.losses(&point).iter().chain(&losses).map(|it| printable(it)).collect();
         self.get_consent_to(request.consent, &losses, "Stop it, and put its present data aside?")
             .await?;
 
         let skips_backup = request.skips_backup;
-        let restore =
-            Restore { point: point.id, machine, is_foreign, only, in_place: false, skips_backup };
+        let restore = Restore {
+            point: point.id,
+            machine,
+            is_foreign,
+            only,
+            in_place: false,
+            skips_backup,
+            of,
+        };
         self.insist_on_restore(stack, restore, request.consent).await
     }
 

@@ -26,11 +26,12 @@ use crate::stack::locks::Queue;
 use base::cli::consent::Consent;
 use fleet_api::wire::lock;
 use fleet_api::wire::service_api::Service;
-use stacks::apply::apply;
+use stacks::apply::{apply, destroy};
 use stacks::changes::Difference;
 use stacks::compose::{self, Known, Request};
+use stacks::expiry::Lifetime;
 use stacks::gather::{Facts, Reach, Sources, Survey};
-use stacks::plan::{self, Step};
+use stacks::plan;
 
 /// Question before a deploy that leaves data behind.
 pub(crate) const LEAVE_DATA: &str = "Its files stay on the machine. Go on without it?";
@@ -51,6 +52,7 @@ pub(crate) struct StackDeploy {
     pub(crate) consent: Consent,
     pub(crate) reach: Reach,
     pub(crate) queue: Queue,
+    pub(crate) lifetime: Lifetime,
     /// `true` if a stack with a schedule is backed up before its data may change.
     pub(crate) backs_up: bool,
     pub(crate) wait_limit: WaitLimit,
@@ -62,16 +64,19 @@ impl Session {
         let name = self.told(sources.name(&deploy.request))?;
         self.services().await?;
 
-        let work =
-            async |session: &mut Self| Box::pin(session.deploy_alone(&sources, &deploy)).await;
+        let work = async |session: &mut Self| {
+            Box::pin(session.deploy_alone((&name, &sources), &deploy)).await
+        };
         self.releasing(&name, (deploy.queue, "Error deploying"), work).await
     }
 
     async fn deploy_alone(
         &mut self,
-        sources: &Sources<Disk>,
+        (name, sources): (&str, &Sources<Disk>),
         deploy: &StackDeploy,
     ) -> CommandResult {
+        let cluster = self.cluster();
+        let end = self.told(cluster.end_of(name, deploy.lifetime).await)?;
         let facts = self.gather(sources, deploy).await?;
         if facts.is_under_way() && deploy.extent == Extent::Whole {
             return self.watch(&facts, &facts.history.record, deploy.wait_limit).await;
@@ -79,15 +84,19 @@ impl Session {
 
         let is_given = deploy.consent.is_given || deploy.extent == Extent::PlanOnly;
         let differences = self.check(&facts, Consent { is_given, ..deploy.consent }).await?;
+        if let Some(sentence) = end.sentence(name) {
+            self.output.line(sentence);
+        }
         if deploy.extent == Extent::PlanOnly {
             self.show_plan(&facts, &differences);
             return Ok(());
         }
 
         self.get_consent(&facts, &differences, deploy.consent).await?;
-        let tried = facts.try_out(&self.cluster(), self).await;
+        let tried = facts.try_out(&cluster, self).await;
         self.told(tried)?;
         self.safeguard(&facts, deploy.backs_up).await?;
+        self.told(end.store(&cluster, &facts).await)?;
         self.release(&facts, deploy.wait_limit).await
     }
 
@@ -204,25 +213,10 @@ impl Session {
     }
 
     async fn destroy_alone(&mut self, stack: &str) -> CommandResult {
-        let cluster = self.cluster();
-        self.told(cluster.remove_preflights(stack).await)?;
-        // First, so that a release under way makes no service anew.
-        let forgotten = self.client.forget_stack(stack).await;
-        forgotten.map_err(|error| self.failed("Error destroying", &error))?;
-        let members = self.told(cluster.members(stack).await)?.into_iter();
-        let (services, files): (Vec<_>, Vec<_>) =
-            members.map(|one| (one.service, one.file)).unzip();
-        if services.is_empty() {
-            return Err(self.refuse(format_args!("The stack {stack} has no services")));
+        if destroy(&self.cluster(), stack, self).await? {
+            return Ok(());
         }
-        let warned = cluster.warn_of_neighbours(stack, [&Vec::from_iter(&files), &[]], self).await;
-        self.told(warned)?;
-
-        let commands = self.told(cluster.commands_of(&services).await)?;
-        let names = commands.iter().map(|(unit, _)| &*unit.name);
-        let removals = names.chain(services.iter().map(|service| &*service.name)).map(Step::Remove);
-        let steps: Vec<_> = removals.chain([Step::RemoveUnusedSecrets(stack)]).collect();
-        apply(&cluster, &steps, self).await
+        Err(self.refuse(format_args!("The stack {stack} has no services")))
     }
 }
 

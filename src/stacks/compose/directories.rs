@@ -11,11 +11,8 @@ use crate::compose::draft::Context;
 use crate::compose::tree::Item;
 use crate::compose::{Note, Notes};
 use base::go_path;
-use fleet_api::wire::data;
+use fleet_api::wire::data::{self, STACKS};
 use fleet_api::wire::service::SECTION;
-
-/// Directory of the stacks' relative directories on a machine.
-const STACKS: &str = "/var/lib/fleet/data";
 
 /// Place of the directories that lie outside of that of the Compose file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -151,6 +151,32 @@ fn record_survives_deploys_a_failed_migration_a_move_and_destroy() {
     });
 }
 
+/// Both tags have Debian's PostgreSQL, so the upgrade is one of the steps, and none of the format.
+#[test]
+fn staging_gets_the_data_of_production_and_a_preview_ends() {
+    let steps = Steps::default();
+    let mut cluster = Cluster::empty(Kind::Containers, Lifetime::Owned).unwrap();
+    let desk = steps.step("a member and a worker boot, with Docker", || boot(&mut cluster));
+    for tag in ["16", "17"] {
+        registry::push_postgres_as(cluster.lab(), ("library/postgres", tag)).unwrap();
+    }
+
+    // The worker has to read the backup of another stack.
+    desk.run("corebox drain node1");
+    steps.step("staging.md", || desk.page("staging.md", "operator"));
+    steps.step("the preview ends with its data and its variables", || {
+        desk.run("cd app; corebox deploy --name app-pr-7 --expires 1s");
+        let left = "{ corebox ps --all; corebox data list --all; corebox secret list; } > left";
+        let gone = format!(
+            "{left} && grep app-staging left && ! grep 'app-pr-7\\|corebox-env.*-pr-' left"
+        );
+        desk.operator.until(&gone, BOOT).unwrap();
+
+        let volumes = cluster.machine(2).ssh().run("docker volume ls").unwrap();
+        assert!(volumes.contains("app-staging_") && !volumes.contains("app-pr-7"), "{volumes}");
+    });
+}
+
 /// The member is also the developer's computer, since it has Docker.
 fn private_build(cluster: &Cluster, desk: &Desk) {
     let _registry = registry::start_private(cluster.lab()).unwrap();

@@ -2,7 +2,7 @@
 
 use crate::error::{Result, refused};
 use crate::leader::pace::Pace;
-use crate::leader::restore::homes;
+use crate::leader::restore::{counterparts, homes};
 use crate::leader::schedule::StackState;
 use crate::leader::site::Site;
 use crate::leader::work::Work;
@@ -21,48 +21,76 @@ pub(super) struct Opened {
     pub(super) catalog: Catalog,
 }
 
+/// Owner of a backup.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::leader) enum Origin<'a> {
+    Own,
+    /// The stack in another cluster, whose bucket is the job's source.
+    Bucket,
+    /// Another stack of this cluster.
+    Stack(&'a str),
+}
+
+impl<'a> Origin<'a> {
+    pub(in crate::leader) const fn of(is_foreign: bool, stack: Option<&'a str>) -> Self {
+        match stack {
+            Some(stack) => Self::Stack(stack),
+            None if is_foreign => Self::Bucket,
+            None => Self::Own,
+        }
+    }
+}
+
 fn time_of(point: &Point) -> String {
     Timestamp::from_secs(point.time).rfc3339()
 }
 
-/// Returns the places and the backups of this cluster, or of the job's source.
+/// Returns the places and the backups of an origin. It writes no catalog.
 async fn look(
     work: &Work<'_>,
     state: &mut StackState,
-    is_foreign: bool,
+    origin: Origin<'_>,
 ) -> Result<(Vec<Site>, Catalog)> {
-    if is_foreign {
-        let (site, catalog) = places::source(work).await?;
-        return Ok((vec![site], catalog));
+    match origin {
+        Origin::Own => {
+            Ok((places::survey(work, state, Pace::Patient).await?, state.catalog.clone()))
+        }
+        Origin::Bucket => places::source(work).await.map(|(site, catalog)| (vec![site], catalog)),
+        Origin::Stack(source) => {
+            let source = Work::new(work.leader, source, None);
+            let mut state = source.state().await?;
+            Ok((places::survey(&source, &mut state, Pace::Patient).await?, state.catalog))
+        }
     }
-    let sites = places::survey(work, state, Pace::Patient).await?;
-    Ok((sites, state.catalog.clone()))
 }
 
 pub(in crate::leader) async fn find(
     work: &Work<'_>,
     state: &mut StackState,
     (until, only): (Option<u64>, &Names),
-    is_foreign: bool,
+    origin: Origin<'_>,
 ) -> Result<()> {
-    let (sites, catalog) = look(work, state, is_foreign).await?;
-    if !is_foreign {
+    let (sites, catalog) = look(work, state, origin).await?;
+    let stack = if let Origin::Stack(source) = origin { source } else { work.stack };
+    if origin == Origin::Own {
         work.save(state).await?;
     }
     for failure in places::failures(&catalog) {
         work.warn(failure);
     }
 
-    let only = &full_names(work.stack, &catalog, only)?;
+    let only = &full_names(stack, &catalog, only)?;
     let Some(point) = choose(&catalog.points, until, only) else {
         return refused(match (catalog.points.first(), until) {
             (Some(first), Some(until)) if until < first.time => {
                 format!("its first backup is of {}", time_of(first))
             }
             (Some(_), _) => format!(
-                "none of its backups fits; `--at` takes the time of one in `corebox data backups {}`",
-                work.stack
+                "none of its backups fits; `--at` takes the time of one in `corebox data backups {stack}`"
             ),
+            (None, _) if stack != work.stack => {
+                format!("{stack} has no backup; `corebox data backup {stack}` makes one")
+            }
             (None, _) => {
                 "no destination has a backup of it; `--from` reads the bucket of an earlier cluster"
                     .to_owned()
@@ -79,13 +107,36 @@ pub(in crate::leader) async fn find(
 
     let mut manifest = places::manifest(&sites.iter().collect::<Vec<_>>(), point).await?;
     restrict(&mut manifest, only)?;
-    let mut losses = data_losses(work, state, &manifest, only).await?;
-    losses.extend(service_losses(work, &manifest, only).await?);
-    losses.extend(doubts(&catalog, &manifest.point));
+    let doubts = doubts(&catalog, &manifest.point);
+    let mut losses = if stack == work.stack {
+        let of_data = data_losses(work, state, &manifest, only).await?;
+        [of_data, service_losses(work, &manifest, only).await?].concat()
+    } else {
+        take_over(&mut manifest, stack, state)?
+    };
+    losses.extend(doubts);
 
     let mut result = work.result.lock();
     (result.point, result.losses) = (Some(manifest.point), losses);
     Ok(())
+}
+
+/// Gives the data in the backup of `source` the names of its counterparts. Returns a sentence for each.
+fn take_over(manifest: &mut Manifest, source: &str, state: &StackState) -> Result<Vec<String>> {
+    let names = counterparts::find(manifest, source, &state.holding);
+    let sentence = |name: &String| match names.get(name) {
+        Some(own) => format!("the files of `{own}` are replaced by those of `{name}`"),
+        None => format!("`{name}` has no counterpart of its own here, and is left out"),
+    };
+    let sentences = manifest.names().iter().map(sentence).collect();
+
+    manifest.rename(&names);
+    if manifest.names().is_empty() {
+        return refused(format!(
+            "it has no data of its own for the files of {source}; deploy it first, from the same Compose file"
+        ));
+    }
+    Ok(sentences)
 }
 
 /// Returns the names of the data that the owner means, who may write a volume as the Compose file does.
@@ -225,7 +276,8 @@ pub(super) async fn open(
     state: &mut StackState,
     request: &Restore,
 ) -> Result<Opened> {
-    let (mut sites, catalog) = look(work, state, request.is_foreign).await?;
+    let origin = Origin::of(request.is_foreign, request.of.as_deref());
+    let (mut sites, catalog) = look(work, state, origin).await?;
     let Some(point) = catalog.points.iter().find(|point| point.id == request.point) else {
         return refused("the backup is in no destination any more");
     };
@@ -235,6 +287,12 @@ pub(super) async fn open(
     });
 
     let mut manifest = places::manifest(&sites.iter().collect::<Vec<_>>(), point).await?;
+    if let Origin::Stack(source) = origin {
+        if request.only.is_empty() {
+            return refused("the services of another stack cannot be restored here");
+        }
+        take_over(&mut manifest, source, state)?;
+    }
     restrict(&mut manifest, &request.only)?;
     Ok(Opened { manifest, sites, catalog })
 }

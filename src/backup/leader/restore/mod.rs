@@ -4,8 +4,10 @@
 //!   back up ─▶ fetch beside the live data ─▶ stop its units ─▶ back up the last writes ─▶ commit
 //!     ─▶ remove the services ─▶ exchange or overwrite on all machines ─▶ deploy the saved services
 //! ```
-//! A failure before the commit changes nothing, and lets the units go on. For single data the services stay.
+//! A failure before the commit changes nothing, and lets the units go on. For single data the services stay, as
+//! for the files of another stack.
 
+mod counterparts;
 mod fetch;
 mod find;
 mod homes;
@@ -33,7 +35,7 @@ use fleet_api::wire::data::Data;
 use fleet_api::wire::lock;
 use rpc::wire::report::sentence;
 
-pub(super) use find::find;
+pub(super) use find::{Origin, find};
 
 /// Time for fleet to see that the locks are gone, and the new copies there.
 const LAG_TIMEOUT: Duration = Duration::from_secs(15);
@@ -267,10 +269,11 @@ async fn finish(
             moving::until_started(work, &services::lasting_units(work, &names).await?, &machine)
                 .await?;
         }
-        format!(
-            "has {} restored to its backup of {time}",
-            Vec::from_iter(request.only.clone()).join(", ")
-        )
+        let names = Vec::from_iter(request.only.clone()).join(", ");
+        match &request.of {
+            Some(source) => format!("has {names} filled from the backup of {source} of {time}"),
+            None => format!("has {names} restored to its backup of {time}"),
+        }
     };
     insist(work, || work.amend(|catalog| catalog.restore = None)).await?;
     work.say(format!("{} {text}", work.stack));

@@ -57,7 +57,13 @@ impl Cluster {
         match (method.as_str(), route) {
             ("GET", "machines") => Ok(json!({"machines": self.machines()})),
             ("GET", "data") => Ok(json!(self.data())),
-            ("GET", "units") => Ok(json!({"units": self.units()})),
+            ("GET", "units") if name.is_empty() => Ok(json!({"units": self.units()})),
+            ("GET", "units") => self
+                .units()
+                .iter()
+                .find(|it| it.name == name)
+                .map(|it| json!(it))
+                .ok_or_else(not_found),
             ("GET", "state") => Ok(json!({"states": self.states(query.strip_prefix("unitName="))})),
             ("GET", "services") if name.is_empty() => {
                 self.services.keys().map(|name| self.service(name)).collect()
@@ -78,6 +84,8 @@ impl Cluster {
                 let holder = query.strip_prefix(&format!("{HOLDER}="));
                 self.choose_copy(name, serde_json::from_slice(body).unwrap(), holder)
             }
+            ("DELETE", "data") => self.homes.remove(name).map(|_| json!({})).ok_or_else(not_found),
+            ("GET" | "DELETE", "stacks") => Err(not_found()),
             _ => Err((StatusCode::NOT_IMPLEMENTED, format!("the twin lacks {method} {uri}"))),
         }
     }

@@ -175,6 +175,10 @@ impl Session {
             Step::Overwrite { from, parts, .. } => self.overwrite(from, parts).await?,
 
             Step::FindLeftovers(names) => outcome.leftovers = self.leftovers(names),
+            Step::Erase { name, .. } => {
+                self.until_unused(&[name.clone()].into()).await?;
+                self.host(|host| host.live.remove(name));
+            }
             Step::Discard { path, .. } => drop(self.host(|host| host.leftovers.remove(path))),
         }
         Ok(outcome)
@@ -258,8 +262,9 @@ impl Session {
     async fn download(&self, from: &Repository, parts: &Parts) -> Result<Snapshot> {
         self.daemon.reach(&from.host, from.kind, Access::Download).await?;
         let mut all = Snapshot::new();
-        for (name, (id, _)) in parts {
-            all.insert(name.clone(), self.daemon.cluster.lock().repo(from)?.download(id)?[name]);
+        for (name, (id, saved)) in parts {
+            let files = self.daemon.cluster.lock().repo(from)?.download(id)?[&saved.path[1..]];
+            all.insert(name.clone(), files);
         }
         sleep(time_for(bytes(&all))).await;
         Ok(all)

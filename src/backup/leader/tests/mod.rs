@@ -22,6 +22,7 @@ mod world;
 mod copies;
 mod histories;
 mod pairs;
+mod previews;
 mod restores;
 mod takeover;
 mod upkeep;

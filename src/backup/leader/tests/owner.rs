@@ -101,7 +101,7 @@ impl World {
     /// Asks for the backup that a restore without a time takes.
     pub(super) async fn find(&self, only: &[&str]) -> JobResult {
         let only = only.iter().map(|&name| name.to_owned()).collect();
-        self.run(Action::Find { until: None, is_foreign: false, only }).await
+        self.run(Action::Find { until: None, is_foreign: false, only, of: None }).await
     }
 
     /// Returns the true content of a backup.

@@ -33,6 +33,9 @@ pub enum Action {
         /// Names of the data that is wanted; empty for the whole stack.
         #[serde(default)]
         only: BTreeSet<String>,
+        /// See [`Restore::of`]. `only` has the names in that stack.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        of: Option<String>,
     },
     Restore(Restore),
     /// A restore that a leader of 0.3.0 must not take, since it would ignore `only` and `in_place`.
@@ -62,6 +65,8 @@ pub enum Action {
     },
     /// Record that the owner has exported a [`Stranded`] copy.
     Exported(Stranded),
+    /// Remove a stack whose [`Expiry`] has come.
+    End,
 }
 
 /// Request of a restore.
@@ -78,6 +83,18 @@ pub struct Restore {
     pub in_place: bool,
     /// `true` if the present data is not backed up first.
     pub skips_backup: bool,
+    /// Another stack of this cluster that has the backup. Its files go into the data of `only`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub of: Option<String>,
+}
+
+/// Value of `expiries/STACK`: the end of a stack that is only a preview.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Expiry {
+    /// Unix time.
+    pub at: u64,
+    /// Names of the data that the stack has created, and that ends with it.
+    pub data: BTreeSet<String>,
 }
 
 impl From<Restore> for Action {
@@ -101,6 +118,7 @@ impl Action {
             Self::Purge { .. } => "purge",
             Self::Vacate { .. } => "evacuation",
             Self::Drop { .. } | Self::Exported(_) => "cleanup",
+            Self::End => "removal",
         }
     }
 
@@ -108,7 +126,11 @@ impl Action {
     pub const fn is_new(&self) -> bool {
         matches!(
             self,
-            Self::RestoreData(_) | Self::Vacate { .. } | Self::Drop { .. } | Self::Exported(_)
+            Self::RestoreData(_)
+                | Self::Vacate { .. }
+                | Self::Drop { .. }
+                | Self::Exported(_)
+                | Self::End
         )
     }
 

@@ -142,7 +142,8 @@ impl Policy {
 /// Returns the names that a volume or a directory of a Compose file may have as data.
 pub fn spellings(word: &str, stack: &str) -> [String; 3] {
     let word = word.trim_end_matches('/');
-    let directory = format!("/var/lib/fleet/data/{stack}/{}", word.trim_start_matches("./"));
+    let directory =
+        format!("{}/{stack}/{}", crate::wire::data::STACKS, word.trim_start_matches("./"));
     [format!("{stack}_{word}"), word.to_owned(), directory]
 }
 
