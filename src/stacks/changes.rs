@@ -29,7 +29,10 @@ pub struct Difference {
 }
 
 /// Values by the names of variables.
-type Values = BTreeMap<String, String>;
+pub(crate) type Values = BTreeMap<String, String>;
+
+/// Present values of secrets and variables, by their names and their values in an earlier release.
+pub(crate) type Successors = BTreeMap<(String, String), String>;
 
 /// A version of a service, with the variables in its secret.
 #[derive(Debug)]
@@ -49,12 +52,16 @@ struct Past {
 }
 
 impl Facts {
-    /// Returns the differences of the changed services that have a predecessor, by their units.
+    /// Returns the differences of the changed services, by their units.
     pub async fn differences(&self, cluster: &Cluster) -> Result<BTreeMap<&str, Difference>> {
         let Self { stack, state, history, images, .. } = self;
         let mut all = BTreeMap::new();
         for new in self.changed().filter(|new| !state.is_off(new)) {
-            let Some(old) = state.predecessor(stack, new) else { continue };
+            let Some(old) = state.predecessor(stack, new) else {
+                let own = cluster.secrets_of(&stack.name, &new.file, new).await?;
+                all.insert(new.unit.as_str(), revived(&new.key, own, &self.successors));
+                continue;
+            };
             let old = (old.name.as_str(), &old.file);
             let mut difference = cluster.difference((&stack.name, history), old, new).await?;
 
@@ -123,6 +130,17 @@ impl Cluster {
             }
         }
         Ok(compare(stack, (&old, &next), new, &past))
+    }
+
+    /// Returns the private variables of a unit, and the names of its other secrets by their labels.
+    pub(crate) async fn secrets_of(
+        &self,
+        stack: &str,
+        file: &UnitFile,
+        service: &compose::Service,
+    ) -> Result<Values> {
+        let private = self.private(env_secret(file), service).await?;
+        Ok(Version { unit: service.unit.as_str(), file, private }.secrets(stack))
     }
 
     /// Returns the variables in a secret, which may be a new one of `service`.
@@ -229,19 +247,25 @@ fn compare(
             is_served && !old_route.allow.is_empty() && new_route.allow.is_empty(),
             format!("{key} loses its `Allow`, and is served to all addresses"),
         ),
-        (
-            !returning.is_empty(),
-            format!(
-                "{key} returns to an earlier value of {}, which may have leaked",
-                list(&returning)
-            ),
-        ),
     ];
+    let losses = losses.into_iter().filter_map(|(is_lost, text)| is_lost.then_some(text));
     Difference {
         lines: lines.into_iter().flatten().collect(),
-        losses: losses.into_iter().filter_map(|(is_lost, text)| is_lost.then_some(text)).collect(),
+        losses: losses.chain(leak(key, &list(&returning))).collect(),
         has_old_secret: returning.iter().any(|name| !compose::is_part_of_unit(name)),
     }
+}
+
+/// Returns the loss by a service that comes back with secrets which the others have replaced since.
+fn revived(key: &str, own: Values, successors: &Successors) -> Difference {
+    let replaced = own.into_iter().filter(|pair| successors.contains_key(pair));
+    let losses = Vec::from_iter(leak(key, &list(replaced.map(|(name, _)| name))));
+    Difference { lines: Vec::new(), has_old_secret: !losses.is_empty(), losses }
+}
+
+fn leak(key: &str, names: &str) -> Option<String> {
+    (!names.is_empty())
+        .then(|| format!("{key} returns to an earlier value of {names}, which may have leaked"))
 }
 
 /// Returns the variables that had a value, and are now empty or not set: those of the container, and those of the file.
@@ -316,6 +340,18 @@ mod tests {
 
         let past = Past { secrets, ..Past::default() };
         compare("shop", (&version(old), &version(new)), &service, &past)
+    }
+
+    #[test]
+    fn service_that_comes_back_names_the_secrets_that_the_others_have_replaced() {
+        let successors = [(("KEY".to_owned(), "leaked".to_owned()), "fresh".to_owned())].into();
+        let losses = |own| revived("old", values(own), &successors).losses;
+
+        assert_eq!(
+            losses("KEY=leaked V=1"),
+            ["old returns to an earlier value of KEY, which may have leaked"]
+        );
+        assert_eq!(losses("KEY=another"), [""; 0]);
     }
 
     #[test]

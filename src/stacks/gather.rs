@@ -8,6 +8,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
+use crate::changes::Successors;
 use crate::cluster::{Cluster, by_id};
 use crate::compose::{self, Access, Files, Found, Known, Request, Stack};
 use crate::error::{Result, StackError};
@@ -64,6 +65,8 @@ pub struct Facts {
     pub origin: Option<Origin>,
     /// Release to which a rollback returns.
     pub returns_to: Option<u32>,
+    /// Secrets that have changed since that release.
+    pub(crate) successors: Successors,
     pub(crate) images: Images,
     /// Names of the cluster's secrets; `None` without its store.
     pub(crate) secrets: Option<BTreeSet<String>>,
@@ -201,7 +204,8 @@ impl Survey {
         }
         let stack = sources.translate(&request, &known)?;
         let secrets = cluster.vault.is_some().then_some(known.secrets);
-        Ok(Facts { stack, state, prunes, history, origin: None, returns_to: None, images, secrets })
+        let (origin, returns_to, successors) = Default::default();
+        Ok(Facts { stack, state, prunes, history, origin, returns_to, successors, images, secrets })
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::changes::{env_secret, lines_of, versions_of};
+use crate::changes::{Successors, env_secret, lines_of, versions_of};
 use crate::cluster::Cluster;
 use crate::compose::{self, Secret, Stack};
 use crate::error::{Result, StackError};
@@ -43,13 +43,21 @@ impl Cluster {
         let state = self.state(name).await?;
         let (mut stack, mut pins) = (Stack { name: stack(), ..Stack::default() }, BTreeMap::new());
         for released in &contents.services {
-            let mut service = self.released_service(name, contents, released).await?;
-            if wish.keeps_secrets {
-                self.keep_secrets(&mut service, name, &state).await?;
-            }
+            let service = self.released_service(name, contents, released).await?;
             pins.extend(released.image.clone().map(|pin| (service.key.clone(), pin)));
             stack.is_isolated |= service.file.values(SECTION, "Networks").next().is_some();
             stack.services.push(service);
+        }
+
+        let mut each = Vec::new();
+        for service in &stack.services {
+            each.push(self.successors(name, service, &state).await?);
+        }
+        let successors: Successors = each.iter().flat_map(Successors::clone).collect();
+        for (service, own) in stack.services.iter_mut().zip(&each).filter(|_| wish.keeps_secrets) {
+            // A service that comes back follows the others.
+            let known = if state.file(service).is_some() { own } else { &successors };
+            self.keep_secrets(service, name, known).await?;
         }
         if state.switches(&stack) {
             isolation::check_switch(self, &stack, &state, true).await?;
@@ -62,7 +70,17 @@ impl Cluster {
             None => None,
         };
         let (images, returns_to) = (Images::released(pins), Some(release.number));
-        Ok(Facts { stack, state, prunes: true, history, origin: None, returns_to, images, secrets })
+        Ok(Facts {
+            stack,
+            state,
+            prunes: true,
+            history,
+            origin: None,
+            returns_to,
+            successors,
+            images,
+            secrets,
+        })
     }
 
     /// Returns a version of a service that a release or the service itself has; `None` if neither has.
@@ -100,33 +118,47 @@ impl Cluster {
         })
     }
 
+    /// Returns the secrets of an earlier version that have other values in the present one.
+    async fn successors(
+        &self,
+        stack: &str,
+        service: &compose::Service,
+        state: &ClusterState,
+    ) -> Result<Successors> {
+        let Some(present) = state.file(service) else { return Ok(Successors::new()) };
+        let now = self.secrets_of(stack, present, service).await?;
+        let earlier = self.secrets_of(stack, &service.file, service).await?.into_iter();
+
+        let changed = earlier.filter_map(|(name, value)| {
+            let new =
+                now.get(&name).filter(|new| **new != value && !compose::is_part_of_unit(&name))?;
+            Some(((name, value), new.clone()))
+        });
+        Ok(changed.collect())
+    }
+
     /// Gives an earlier version the present values of its secrets. A variable that is gone keeps its earlier one.
     async fn keep_secrets(
         &self,
         service: &mut compose::Service,
         stack: &str,
-        state: &ClusterState,
+        successors: &Successors,
     ) -> Result<()> {
-        let Some(present) = state.file(service) else { return Ok(()) };
-        let present_versions = versions_of(stack, present);
-        let mut names: BTreeMap<_, _> = versions_of(stack, &service.file)
-            .into_iter()
-            .filter(|(label, _)| !compose::is_part_of_unit(label))
-            .filter_map(|(label, name)| Some((name, present_versions.get(&label)?.clone())))
+        let versions = versions_of(stack, &service.file).into_iter();
+        let mut names: BTreeMap<_, _> = versions
+            .filter_map(|pair| Some((pair.1.clone(), successors.get(&pair)?.clone())))
             .collect();
 
-        if let Some((earlier, now)) = env_secret(&service.file).zip(env_secret(present))
+        if let Some(earlier) = env_secret(&service.file)
             && let Some((start, _)) = earlier.rsplit_once('.')
             && let Some(salt) = self.secret(COMPOSE_SALT).await?
         {
-            let mut values = lines_of(&self.secret(earlier).await?.unwrap_or_default());
-            let now = lines_of(&self.secret(now).await?.unwrap_or_default());
-            for (name, value) in now {
-                values.entry(name).and_modify(|earlier| *earlier = value);
-            }
+            let values = lines_of(&self.secret(earlier).await?.unwrap_or_default()).into_iter();
+            let line = |pair: (String, String)| {
+                [&*pair.0, "=", successors.get(&pair).unwrap_or(&pair.1), "\n"].concat()
+            };
+            let text: String = values.map(line).collect();
 
-            let text: String =
-                values.iter().flat_map(|(name, value)| [name, "=", value, "\n"]).collect();
             let name = compose::versioned_secret(start, &salt, text.as_bytes());
             names.insert(earlier.to_owned(), name.clone());
             service.secrets.insert(name, Secret(text.into()));

@@ -31,6 +31,9 @@ pub struct StackRecord {
     /// Services that the last release concerns, unless it has succeeded.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub changes: Vec<UnitChange>,
+    /// An earlier release that has left the stack half deployed, with its changes, until one succeeds that has all of them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unsettled: Option<(u32, Vec<UnitChange>)>,
     /// Data that other stacks may write to as well.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub shared: BTreeSet<String>,
@@ -119,6 +122,9 @@ pub struct StackRollout {
     pub is_cancelled: bool,
     /// Services as they were at the commit, each after those that it needs.
     pub previous: Vec<Target>,
+    /// Those of them that were stopped. The way back stops them again.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub stopped: Vec<String>,
 }
 
 /// Work of a rollout, in its order.
@@ -142,7 +148,7 @@ pub struct Target {
     pub hash: UnitHash,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<Pin>,
-    /// Number of instances if the service is made anew; `None` leaves that to its file.
+    /// Number of instances in place of that in its file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instances: Option<u32>,
 }
@@ -234,7 +240,12 @@ impl StackRecord {
         self.rollout = None;
         if let Some(last) = self.releases.last().filter(|last| last.failure.is_empty()) {
             self.stable = Some(last.number);
-            self.changes.clear();
+
+            let changes = std::mem::take(&mut self.changes);
+            let is_covered = |earlier: &UnitChange| {
+                earlier.old.is_none() || changes.iter().any(|it| it.unit == earlier.unit)
+            };
+            self.unsettled.take_if(|(_, all)| all.iter().all(is_covered));
         }
     }
 

@@ -8,8 +8,9 @@ use serde::Serialize;
 use crate::arguments::{switch, yes};
 use crate::secret;
 use crate::session::{CommandResult, Session};
-use crate::stack::compose_files::{Disk, tell};
+use crate::stack::compose_files::{Disk, is_compose, tell};
 use base::cli::consent::Consent;
+use base::cli::environment;
 use base::cli::output::{Format, Listing, format_argument};
 use base::exit::chain;
 use fleet_api::wire::lock;
@@ -98,10 +99,21 @@ impl Session {
             }
             // It replaces only what it names.
             Verb::Set(words) => (self.assignments(&words)?, Vec::new(), None),
+            Verb::Unset(names, _) if !names.iter().all(|it| compose::variables::is_name(it)) => {
+                return Err(self.refuse("Error: `unset` takes names without values"));
+            }
             Verb::Unset(names, consent) => (Variables::new(), names, Some(consent)),
             Verb::Import(path, consent) => {
                 let path = std::path::absolute(path).unwrap_or_default();
-                let (found, notes) = compose::variables_in(&path.to_string_lossy(), &Disk);
+                let path = path.to_string_lossy();
+                if is_compose(&path) {
+                    return Err(self.refuse(
+                        "Error: `import` takes a file such as `.env`, and no Compose file",
+                    ));
+                }
+
+                let (found, notes) =
+                    compose::variables_in(&path, environment::with_prefix(""), &Disk);
                 tell(&notes, &mut self.output)?;
                 (found, Vec::new(), Some(consent))
             }

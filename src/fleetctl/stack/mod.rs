@@ -223,5 +223,10 @@ impl Session {
 /// Returns the losses of a release besides data that is left behind.
 fn other_losses(facts: &Facts, differences: &BTreeMap<&str, Difference>) -> Vec<String> {
     let of_services = differences.values().flat_map(|own| own.losses.iter().cloned());
-    facts.other_origin().into_iter().chain(facts.other_values()).chain(of_services).collect()
+    let switch = (facts.returns_to.is_some() && facts.state.switches(&facts.stack)).then(|| {
+        let change = if facts.stack.is_isolated { "gets" } else { "loses" };
+        format!("{} {change} its isolation, and all its services stop for that", facts.stack.name)
+    });
+    let of_stack = [facts.other_origin(), facts.other_values(), switch].into_iter().flatten();
+    of_stack.chain(of_services).collect()
 }

@@ -61,6 +61,8 @@ impl Session {
                 self.show_start(facts, watched).await?;
                 self.output.line(goes_on(stack, next.number));
             }
+        } else if let Some(number) = facts.returns_to {
+            self.output.line(format_args!("{stack} already runs all of release {number}"));
         } else if waits {
             self.follow_services(facts, &StackRelease::default()).await?;
         }
@@ -111,12 +113,15 @@ impl Session {
         Ok(release)
     }
 
-    /// Shows each service until it is at rest, also after one has failed. A rollback does not answer for the others.
+    /// Shows each service until it is at rest, also after one has failed. A rollback answers only for those that it
+    /// changes, or that are still returning from a release that was given up.
     async fn follow_services(&mut self, facts: &Facts, release: &StackRelease) -> CommandResult {
         let mut result = Ok(());
         for unit in facts.submitted().map(|service| service.unit.as_str()) {
             let version = release.versions.get(unit).copied();
-            if version.is_some() || facts.returns_to.is_none() {
+            let mut changes = facts.history.record.changes.iter();
+            let was_changed = changes.any(|change| change.unit == unit && change.old != change.new);
+            if version.is_some() || was_changed || facts.returns_to.is_none() {
                 result = result.and(self.follow_if_present(unit, version).await);
             }
         }

@@ -192,7 +192,7 @@ fn environment(
             return Err(file.note(format!("there is no file `{name}`")));
         }
 
-        draft.lacks_env_file |= found.is_none();
+        draft.lacks_env_file |= found.as_ref().is_none_or(BTreeMap::is_empty);
         draft
             .variables
             .extend(stored.iter().map(|(name, value)| (name.clone(), !value.is_empty())));

@@ -245,7 +245,7 @@ pub struct Service {
     pub variables: variables::Asked,
     /// Those whose values stand in its unit.
     pub public: BTreeSet<String>,
-    /// `true` if an `env_file` that is not required is missing.
+    /// `true` if an `env_file` is empty, or is missing and not required.
     pub lacks_env_file: bool,
     /// Volumes that keep a `VOLUME` of the image or a volume without a name, by their paths in the container.
     /// The name is empty for files that are only set aside.

@@ -17,15 +17,22 @@ pub(super) fn directory_of(path: &str) -> &str {
     path.rsplit_once('/').map_or("", |(directory, _)| directory)
 }
 
-/// Reads a file of variables for the cluster. Its values may use earlier ones, but none of the shell.
-pub fn variables_in(path: &str, files: &dyn Files) -> (BTreeMap<String, String>, Notes) {
-    let (project, mut notes) = (Project { files, scope: Arc::default() }, Notes::default());
+/// Reads a file of variables for the cluster. As in a deploy, its values may use those of the `shell`.
+pub fn variables_in(
+    path: &str,
+    shell: BTreeMap<String, String>,
+    files: &dyn Files,
+) -> (BTreeMap<String, String>, Notes) {
+    let scope = Arc::new(Scope { variables: Arc::new(shell), ..Scope::default() });
+    let (project, mut notes) = (Project { files, scope }, Notes::default());
     let place = project.file(path);
     let found = project.variables_in(path, &place, &|_| None, &mut notes);
     let found = found.and_then(|found| found.ok_or_else(|| place.note("there is no such file")));
 
     let mut found = notes.take(found).unwrap_or_default();
-    found.remove(PROJECT_NAME);
+    if found.remove(PROJECT_NAME).is_some() {
+        notes.warn(place.note(format!("`{PROJECT_NAME}` is not stored; without this file, `name:` or `--name` has to name the stack")));
+    }
     (found, notes)
 }
 

@@ -34,7 +34,7 @@ pub enum Refusal {
     SharedData(String),
     #[error(
         "the stack {stack} writes to its data `{name}`; give the data another name, or share it by `external: true` \
-         (`x-shared: true` for a path)"
+         or `x-shared: true`"
     )]
     DataTaken { name: String, stack: String },
     #[error("it needs the service `{0}`, which is not deployed")]

@@ -86,7 +86,7 @@ pub struct Intent<'a> {
     pub replaced: &'a [String],
     /// Data that other stacks may write to as well. `None` stands for any.
     pub shared: Option<&'a BTreeSet<String>>,
-    /// Number of instances of a new service, in place of that in its file.
+    /// Number of instances in place of that in its file, if the service is new or that number has changed.
     pub instances: Option<u32>,
 }
 
@@ -181,13 +181,14 @@ fn check_successor(
 fn count_instances(
     record: &mut ServiceRecord,
     (unit, stable): (&Unit, Option<&Arc<Unit>>),
-    when_new: Option<u32>,
+    given: Option<u32>,
 ) {
     let declared = |unit: &Unit| unit.service.as_ref()?.instances;
     let count = if record.stable.is_none() {
-        Some(when_new.or(declared(unit)).unwrap_or(1))
+        Some(given.or(declared(unit)).unwrap_or(1))
     } else {
-        declared(unit).filter(|count| Some(*count) != stable.and_then(|old| declared(old)))
+        let other = declared(unit).filter(|it| Some(*it) != stable.and_then(|old| declared(old)));
+        other.map(|count| given.unwrap_or(count))
     };
 
     if let Some(count) = count.filter(|_| record.stopped.is_none()) {

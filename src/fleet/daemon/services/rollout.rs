@@ -191,7 +191,8 @@ impl<'a> Step<'a, '_> {
         let new = || survey.members().filter(|member| member.unit.hash == next.hash);
         let ready = new().filter(|member| member.condition.is_ready()).count();
         let stalled = stalled(ready);
-        let has_grace = service.record.stable.is_none() && stalled < options.start_grace;
+        let has_grace =
+            service.record.stable.is_none() && stalled < options.start_grace && !self.is_heir();
         if let Some(broken) = new().find(|member| member.condition.is_broken() && !has_grace) {
             return Some(edit(service, |record| {
                 record.fail_by(broken.culprit(), &broken.describe(cluster));
@@ -216,6 +217,15 @@ impl<'a> Step<'a, '_> {
             let culprit = stuck.and_then(Member::culprit);
             edit(service, |record| record.fail_by(culprit, &format!("no progress: {why}")))
         })
+    }
+
+    /// Returns `true` for a service with data that takes the place of a stopped one. Clients wait while it crashes.
+    fn is_heir(&self) -> bool {
+        let stack = self.service.next().and_then(|unit| self.cluster.stacks().get(unit.stack()?));
+        let cleared = stack.and_then(|it| it.rollout.as_ref()).map(|it| &it.steps.removed_first);
+        self.service.options().stays()
+            && cleared
+                .is_some_and(|all| !all.is_empty() && !all.contains(&self.service.name.to_string()))
     }
 
     fn changes(&mut self) -> Vec<Order> {

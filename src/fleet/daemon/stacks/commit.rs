@@ -8,6 +8,7 @@ use crate::daemon::job::Unit;
 use crate::daemon::services::Service;
 use crate::daemon::services::releases::{Refusal, check_idle};
 use crate::daemon::stacks::history::{self, released, with_variables};
+use crate::daemon::stacks::promises;
 use fleet_api::wire::JobState;
 use fleet_api::wire::stack_api::{Commit, History};
 use fleet_api::wire::stack_record::{
@@ -85,12 +86,19 @@ pub fn commit(
         |name: &str| present.iter().filter_map(|it| it.stable()).any(|it| has(it, name));
     history.record.shared.retain(|name| is_in_use(name) && !is_named(texts, name));
     history.record.shared.extend(contents.shared.iter().cloned());
+    let exists = |change: &UnitChange| cluster.services().get(&change.unit).is_some();
+    let half = promises::half(cluster, &history.record);
+    history.record.unsettled =
+        half.map(|(number, all)| (number, all.iter().filter(|it| exists(it)).cloned().collect()));
+
+    let stopped = present.iter().filter(|service| is_stopped(cluster, service));
     history.record.rollout = Some(StackRollout {
         stage: if request.removed_first.is_empty() { Stage::Starting } else { Stage::Clearing },
         steps: steps(request, &contents),
         is_returning: false,
         is_cancelled: false,
         previous: previous(cluster, &present, texts),
+        stopped: stopped.map(|service| service.name.to_string()).collect(),
     });
     history.record.changes = changes;
     let release = StackRelease { origin, returns_to: request.returns_to, ..release };
@@ -170,25 +178,28 @@ fn contents(
     Contents { services: units.into_iter().map(service).collect(), shared }
 }
 
+pub(super) fn is_stopped(cluster: &Cluster, service: &Service) -> bool {
+    let job = cluster.job(service.name.as_str());
+    service.record.stopped.is_some()
+        || job.is_some_and(|job| job.is_global() && job.target_state != JobState::Launched)
+}
+
 /// Returns `true` if the stack has this release already, and none of its services has to start.
 fn is_at_rest(cluster: &Cluster, history: &History, request: &Commit, contents: &Contents) -> bool {
     let record = &history.record;
     let is_same_place = request.origin.as_ref().is_none_or(|it| record.place() == Some(&it.place));
     let runs = |name: &str| {
-        let is_switched_off = cluster
-            .job(name)
-            .is_some_and(|job| job.is_global() && job.target_state != JobState::Launched);
         cluster.services().get(name).is_some_and(|service| {
             let own = &service.record;
             let is_good = own.stable().is_some_and(|stable| stable.failure.is_empty());
-            let is_stopped = own.stopped.is_some() || is_switched_off;
-            is_good && own.rollout.is_none() && !own.has_returned && !is_stopped
+            is_good && own.rollout.is_none() && !own.has_returned && !is_stopped(cluster, service)
         })
     };
 
     record.stable == Some(history.last_number())
         && history.stable() == Some(contents)
         && is_same_place
+        && promises::half(cluster, record).is_none()
         && request.removed_first.is_empty()
         && request.removed_last.is_empty()
         && request.services.iter().all(|service| runs(&service.unit))
@@ -250,7 +261,8 @@ fn previous(cluster: &Cluster, present: &[&Service], texts: &Texts) -> Vec<Targe
     let target = |unit: &Unit| {
         let ReleasedService { unit, hash, image, .. } = released(cluster, unit);
         let service = cluster.services().get(&unit).filter(|it| !it.is_global() && !it.is_job());
-        Target { instances: service.map(|it| it.record.instances), unit, hash, image }
+        let instances = service.map(|it| it.record.stopped.unwrap_or(it.record.instances));
+        Target { unit, hash, image, instances }
     };
     units.into_iter().map(target).collect()
 }

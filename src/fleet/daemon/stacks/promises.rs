@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use crate::daemon::cluster::Cluster;
 use crate::daemon::stacks::{commit, sharing};
 use base::cli::output::some_of;
+use fleet_api::wire::UnitHash;
 use fleet_api::wire::names::short_name;
 use fleet_api::wire::stack_api::{Footing, StackProblem, StackStatus};
 use fleet_api::wire::stack_record::{StackRecord, UnitChange};
@@ -49,28 +50,45 @@ fn unattended(cluster: &Cluster, name: &str, record: &StackRecord) -> Option<Str
     Some(format!("release {number} of {name} waits, since all machines that may lead are too old"))
 }
 
-fn footing(cluster: &Cluster, name: &str, record: &StackRecord) -> Footing {
-    let number = record.releases.last().map_or(0, |last| last.number);
-    let running = |it: &UnitChange| Some(cluster.services().get(&it.unit)?.record.stable()?.hash);
-    let changes = || record.changes.iter();
-    let is_new = |change: &&UnitChange| running(change) == change.new;
-    let is_old = |change: &&UnitChange| change.is_old(running(change));
+fn running(cluster: &Cluster, change: &UnitChange) -> Option<UnitHash> {
+    Some(cluster.services().get(&change.unit)?.record.stable()?.hash)
+}
 
-    // Another command has deployed or destroyed the stack since.
-    let is_outdated = changes().any(|change| change.is_foreign(running(change)))
-        || changes().all(|change| cluster.services().get(&change.unit).is_none());
-    if record.rollout.is_some() || is_outdated {
+/// Returns `true` if another command has deployed or destroyed the services of some changes since.
+fn is_outdated(cluster: &Cluster, changes: &[UnitChange]) -> bool {
+    changes.iter().any(|change| change.is_foreign(running(cluster, change)))
+        || changes.iter().all(|change| cluster.services().get(&change.unit).is_none())
+}
+
+/// Returns a failed release that has reached only some of its services, with its changes.
+pub(super) fn half<'a>(
+    cluster: &Cluster,
+    record: &'a StackRecord,
+) -> Option<(u32, &'a [UnitChange])> {
+    let last = record.releases.last().map(|last| (last.number, &record.changes[..]));
+    let earlier = record.unsettled.as_ref().map(|(number, changes)| (*number, &changes[..]));
+
+    last.into_iter().chain(earlier).find(|(_, changes)| {
+        !is_outdated(cluster, changes)
+            && changes.iter().any(|change| !change.is_old(running(cluster, change)))
+            && changes.iter().any(|change| running(cluster, change) != change.new)
+    })
+}
+
+fn footing(cluster: &Cluster, name: &str, record: &StackRecord) -> Footing {
+    let is_new = |change: &&UnitChange| running(cluster, change) == change.new;
+    let is_old = |change: &&UnitChange| change.is_old(running(cluster, change));
+    if record.rollout.is_some() {
         return Footing::Current;
     }
-    if changes().all(|change| is_old(&change)) {
-        return Footing::Old;
-    }
-    if changes().all(|change| is_new(&change)) {
-        return Footing::Current;
-    }
+    let Some((number, changes)) = half(cluster, record) else {
+        let has_returned =
+            !is_outdated(cluster, &record.changes) && record.changes.iter().all(|it| is_old(&it));
+        return if has_returned { Footing::Old } else { Footing::Current };
+    };
 
     let names = |rule: &dyn Fn(&&UnitChange) -> bool| {
-        let all: Vec<_> = changes().filter(rule).map(|it| short_name(&it.unit)).collect();
+        let all: Vec<_> = changes.iter().filter(rule).map(|it| short_name(&it.unit)).collect();
         some_of(&all, NAMED_MAX)
     };
     let ahead = names(&|it| !is_old(it));

@@ -19,7 +19,8 @@ use crate::daemon::services::rollout::edit;
 use crate::daemon::services::survey::Survey;
 use crate::daemon::services::{Service, runs, trial};
 use crate::daemon::stacks::archive::Archive;
-use crate::daemon::stacks::way_back;
+use crate::daemon::stacks::{commit, way_back};
+use fleet_api::wire::service_record::ServiceRecord;
 use fleet_api::wire::stack_record::{
     StackRecord, StackRelease, StackRollout, Stage, Steps, Target, UnitChange,
 };
@@ -255,11 +256,28 @@ impl Step<'_> {
 
         let mut services = self.record.changes.iter().filter_map(|it| self.service(&it.unit));
         let is_done = services.all(|service| service.record.rollout.is_none());
+        if is_done && let Some(order) = self.stop_again() {
+            return Some(vec![order]);
+        }
+
         let is_last = self.rollout.steps.removed_last.is_empty();
         let go_on = |record: &mut StackRecord| {
             if is_last { record.finish() } else { enter(record, Stage::Pruning) }
         };
         is_done.then(|| self.save(go_on))
+    }
+
+    /// On the way back, stops a service that the release has started.
+    fn stop_again(&self) -> Option<Order> {
+        let stopped = self.rollout.stopped.iter().filter(|_| self.rollout.is_returning);
+        let mut services = stopped.filter_map(|unit| self.service(unit));
+        let service = services.find(|service| !commit::is_stopped(self.cluster, service))?;
+
+        Some(if service.is_global() {
+            Order::SetState(service.name.to_string(), JobState::Loaded)
+        } else {
+            edit(service, ServiceRecord::stop)
+        })
     }
 
     /// Cancels the rollouts of the services, and then turns back. After a failure, a service with data that has begun
@@ -291,8 +309,9 @@ impl Step<'_> {
                 release.jobs_done = jobs.collect();
             }
             let (stage, previous) = (Stage::Clearing, Vec::new());
+            let rollout = self.rollout.clone();
             record.rollout =
-                Some(StackRollout { stage, steps, is_returning: true, is_cancelled, previous });
+                Some(StackRollout { stage, steps, is_returning: true, previous, ..rollout });
         })
     }
 }

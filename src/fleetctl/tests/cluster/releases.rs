@@ -216,7 +216,6 @@ async fn rollback_cancels_a_release_and_another_deploy_is_refused_or_waits() {
     sites.pass(15).await;
     expect(sites.deploy("", &slow(3)).await, 1, "release 2 is being deployed");
     expect(sites.fleetctl("corebox rollback shop").await, 0, "Release 2 of shop is cancelled");
-    sites.pass(8).await;
     runs(&sites, "api=1 web=1");
 
     expect(sites.deploy("--no-block", &slow(4)).await, 0, "Deploying release 4");
@@ -280,7 +279,10 @@ async fn renamed_service_and_another_stack_take_a_route_only_when_they_are_healt
 #[tokio::test(start_paused = true)]
 async fn renamed_database_that_fails_gives_way_to_the_old_one() {
     let sites = deployed(&[&[data("db", 1)]]).await;
-    expect(sites.deploy("--prune", &data("broken", 2)).await, 1, "shop runs as before");
+    let (began, patient) = (Instant::now(), data("broken", 2).replace(", StartGrace: 0", ""));
+
+    expect(sites.deploy("--prune", &patient).await, 1, "shop runs as before");
+    assert!(began.elapsed() < Duration::from_mins(1), "a new service would have two minutes");
     runs(&sites, "db=1");
 }
 
@@ -508,4 +510,39 @@ async fn name_leads_to_an_unhealthy_instance_while_none_is_healthy() {
     sites.pass(10).await;
     expect(sites.fleetctl("corebox stop db.shop").await, 0, "is stopped");
     assert_eq!((targets(), lists()), (0, Vec::new()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn way_back_keeps_a_scale_and_stops_what_was_stopped() {
+    let replicas = |count| with(&plain("web", 1), &format!("scale: {count}"));
+    let sites = deployed(&[&[replicas(1), plain("cron", 1)]]).await;
+    expect(sites.fleetctl("corebox scale web.shop=4").await, 0, "");
+    expect(sites.fleetctl("corebox stop cron.shop").await, 0, "");
+
+    let last = with(&plain("broken", 2), "depends_on: [web, cron]");
+    let all = [replicas(2), plain("cron", 2), last].join(", ");
+    expect(sites.deploy("", &all).await, 1, "shop runs as before");
+    settle(&sites, "shop").await;
+
+    runs(&sites, "web=1");
+    let count = |seen: &fleet::daemon::cluster::Cluster| {
+        seen.services().get("web.shop@.service").map(|it| it.record.instances)
+    };
+    assert_eq!(sites.node().daemon.api().view().read(count), Some(4));
+}
+
+#[tokio::test(start_paused = true)]
+async fn half_deployed_stack_stays_so_until_a_release_has_all_its_services() {
+    let sites = deployed(&[&[data("db", 1), plain("web", 1)]]).await;
+    let failing = with(&plain("web", 2), "command: broken, depends_on: [db]");
+    let all = [data("db", 2), failing].join(", ");
+
+    for _ in 0..2 {
+        expect(sites.deploy("", &all).await, 1, "half deployed: the failed release 2");
+    }
+    expect(sites.deploy("", &plain("web", 1)).await, 0, "");
+    assert_eq!(problems(&sites).await.len(), 1);
+
+    expect(sites.deploy("", &[data("db", 2), plain("web", 1)].join(", ")).await, 0, "");
+    assert_eq!(problems(&sites).await, [""; 0]);
 }
