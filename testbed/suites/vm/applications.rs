@@ -133,7 +133,7 @@ impl Stack<'_> {
         step("a migration fails, and the next version does not start", &|| {
             let said = self
                 .run("! MIGRATION=--nonsense\\ here RELEASE=3 fleetctl deploy compose.yaml 2>&1");
-            assert!(said.contains(&format!("it needs version 2 of migrate.{name}")), "{said}");
+            assert!(said.contains(&format!("has failed: migrate.{name}@")), "{said}");
             assert_eq!(
                 self.run(&format!("fleetctl exec web.{name} -- sh -c 'echo $RELEASE'")),
                 "2\n"
