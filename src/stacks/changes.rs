@@ -166,7 +166,7 @@ pub(crate) fn lines_of(secret: &[u8]) -> Values {
 }
 
 /// Returns the name of a stack's secret without its version.
-fn label_of(secret: &str) -> Option<&str> {
+pub(crate) fn label_of(secret: &str) -> Option<&str> {
     secret.rsplit_once('.').map(|(label, _)| label)
 }
 

@@ -143,11 +143,12 @@ impl Survey {
     /// Reads the cluster. The caller has the stack's lock.
     pub async fn of(
         cluster: &Cluster,
+        name: &str,
         (sources, request): (&Sources<impl Files>, &Request),
         Reach { prunes, takes_over }: Reach,
         report: &mut impl Report,
     ) -> Result<Self> {
-        let stored = cluster.variables(&sources.name(request)?).await?;
+        let stored = cluster.variables(name).await?;
         let request = &Request { stored, ..request.clone() };
         let stack = sources.translate(request, &Known::default())?;
         let history = cluster.history(&stack.name).await?;

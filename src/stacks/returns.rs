@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::changes::{Successors, env_secret, lines_of, versions_of};
+use crate::changes::{Successors, env_secret, label_of, lines_of, versions_of};
 use crate::cluster::Cluster;
 use crate::compose::{self, Secret, Stack};
 use crate::error::{Result, StackError};
@@ -150,7 +150,7 @@ impl Cluster {
             .collect();
 
         if let Some(earlier) = env_secret(&service.file)
-            && let Some((start, _)) = earlier.rsplit_once('.')
+            && let Some(start) = label_of(earlier)
             && let Some(salt) = self.secret(COMPOSE_SALT).await?
         {
             let values = lines_of(&self.secret(earlier).await?.unwrap_or_default()).into_iter();

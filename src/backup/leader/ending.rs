@@ -22,18 +22,21 @@ pub(super) async fn order_due(leader: &Leader) -> Result<()> {
     let keys = &*leader.store.keys;
     let all = leader.store.list::<Expiry>(EXPIRIES).await?;
     for (stack, Expiry { at, .. }) in all.into_iter().filter(|(_, it)| it.at <= leader.now()) {
-        let (path, by) = (
-            format!("{JOBS}/{stack}"),
-            format!("its expiry at {}", Timestamp::from_secs(at).rfc3339()),
-        );
+        let path = format!("{JOBS}/{stack}");
+        let by = format!("its expiry at {}", Timestamp::from_secs(at).rfc3339());
         let expect = match document::get::<Job, BackupError>(keys, &path).await? {
             Some((job, _)) if !job.has_ended() || job.by == by => continue,
             Some((_, index)) => Expect::Index(index),
             None => Expect::Absent,
         };
 
-        let (action, phase) = (Action::End, JobPhase::Waiting);
-        let job = Job { id: new_id(), by, action, phase, progress: String::new() };
+        let job = Job {
+            id: new_id(),
+            by,
+            action: Action::End,
+            phase: JobPhase::Waiting,
+            progress: String::new(),
+        };
         keys.put(&path, Write::json(&job).with_ttl(WAITING_TTL).expecting(expect)).await?;
     }
     Ok(())

@@ -96,7 +96,7 @@ impl Session {
         let (until, only) = (request.until, request.only.clone());
         let find = Action::Find { until, is_foreign, only, of: of.clone() };
         let JobResult { point, mut losses, .. } = self.job(stack, find).await?;
-        if self.has_old_leader().await? {
+        if !is_partial && self.has_old_leader().await? {
             losses.push(
                 "a member of 0.3.0 leads the backups, and does not back up the present data first"
                     .to_owned(),

@@ -77,7 +77,7 @@ impl Session {
     ) -> CommandResult {
         let cluster = self.cluster();
         let end = self.told(cluster.end_of(name, deploy.lifetime).await)?;
-        let facts = self.gather(sources, deploy).await?;
+        let facts = self.gather(name, sources, deploy).await?;
         if facts.is_under_way() && deploy.extent == Extent::Whole {
             return self.watch(&facts, &facts.history.record, deploy.wait_limit).await;
         }
@@ -113,11 +113,13 @@ impl Session {
 
     async fn gather(
         &mut self,
+        name: &str,
         sources: &Sources<Disk>,
         deploy: &StackDeploy,
     ) -> CommandResult<Facts> {
         let cluster = self.cluster();
-        let survey = Survey::of(&cluster, (sources, &deploy.request), deploy.reach, self).await;
+        let survey =
+            Survey::of(&cluster, name, (sources, &deploy.request), deploy.reach, self).await;
         let mut survey = self.told(survey)?;
         if deploy.extent == Extent::Whole {
             Box::pin(self.build(&mut survey)).await?;

@@ -14,6 +14,7 @@ use crate::compose::tree::Item;
 use crate::compose::variables::Asked;
 use crate::compose::{Build, EXTERNAL_KEY, Known, Note, Request, Secret, Service, networks};
 use base::docker::image_name::registry_of;
+pub(super) use base::docker::run_line::DOCKER;
 use base::route::Route;
 use fleet_api::wire::guards::{Circumstances, guarded};
 use fleet_api::wire::isolation::Membership;
@@ -24,7 +25,6 @@ use fleet_api::wire::words::{line, word};
 use fleet_api::wire::{ServiceOptions, UnitFile, UnitName, UnitOption, login};
 use rpc::wire::trust::SECRET_BYTES_MAX;
 
-pub(super) const DOCKER: &str = "/usr/bin/docker";
 /// That directory.
 pub(super) const RUNTIME: &str = "%t/%p-%i";
 /// Length of the end of a secret's name, which changes with its value.

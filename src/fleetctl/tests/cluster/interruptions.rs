@@ -12,7 +12,7 @@ use super::sites::Sites;
 use super::*;
 use base::random::Random;
 
-/// What runs: the services, each with its `V` and whether it is isolated.
+/// Running services, each with its `V` and whether it is isolated.
 type Running = BTreeSet<String>;
 
 /// A command on a stack with some releases.
@@ -21,7 +21,7 @@ struct Case {
     /// It has `FILE` for a file with the `services`.
     command: &'static str,
     services: String,
-    /// What runs afterwards.
+    /// Services that run afterwards.
     result: &'static str,
 }
 
