@@ -78,15 +78,16 @@ impl Session {
         let cluster = self.cluster();
         let end = self.told(cluster.end_of(name, deploy.lifetime).await)?;
         let facts = self.gather(name, sources, deploy).await?;
+        if let Some(sentence) = end.sentence(name) {
+            self.output.line(sentence);
+        }
         if facts.is_under_way() && deploy.extent == Extent::Whole {
+            self.told(end.store(&cluster, &facts).await)?;
             return self.watch(&facts, &facts.history.record, deploy.wait_limit).await;
         }
 
         let is_given = deploy.consent.is_given || deploy.extent == Extent::PlanOnly;
         let differences = self.check(&facts, Consent { is_given, ..deploy.consent }).await?;
-        if let Some(sentence) = end.sentence(name) {
-            self.output.line(sentence);
-        }
         if deploy.extent == Extent::PlanOnly {
             self.show_plan(&facts, &differences);
             return Ok(());
