@@ -14,7 +14,7 @@ use crate::leader;
 use crate::leader::Leader;
 use crate::machine;
 use crate::place::{self, foreign, keys};
-use crate::store::{Store, local_fleet, tls_file};
+use crate::store::{Store, tls_file};
 use base::cli::output::{Format, Listing, Output};
 use base::cli::{BINARY, daemon, environment, runtime};
 use base::clock::{SystemClock, Timestamp};
@@ -24,6 +24,7 @@ use base::shell::quoted;
 use base::tasks::Tasks;
 use fleet_api::wire::backups::{Point, Source, size};
 use rpc::wire::report::sentence;
+use stacks::cluster::local_fleet;
 
 pub const NAME: &str = "backups";
 

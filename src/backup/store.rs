@@ -3,32 +3,22 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::error::Result;
-use base::cli::context::{CLIENT_PORT, is_name};
+use base::cli::context::is_name;
 use base::cli::local_store::TLS_FOLDER;
 use base::clock::{Clock as _, SystemClock};
-use base::http::client::HttpClient;
-use base::net::tls::{TlsFiles, Trust};
-use base::net::{Net, TokioNet};
-use base::url::{Origin, Url};
-use fleet_api::client::FleetClient;
-use fleet_api::wire::api::SOCKET;
+use base::net::Net;
 use fleet_api::wire::backups::LEADER;
 use rpc::document;
 use rpc::keys::{Keys, Write};
-use rpc::keys_http::KeysClient;
 use rpc::mirror::Values;
 use rpc::trust_http::TrustClient;
 use rpc::wire::settings::Notice;
-
-/// Timeout for a request. It covers an election.
-const TIMEOUT: Duration = Duration::from_secs(8);
-const FLEET_TIMEOUT: Duration = Duration::from_secs(20);
+use stacks::cluster::Vault;
 
 /// Clients of the store, and the way to the members.
 #[derive(Debug, Clone)]
@@ -42,12 +32,6 @@ pub(crate) struct Store {
 /// Returns the path of a file among the machine's certificates.
 pub(crate) fn tls_file(name: &str) -> String {
     format!("{TLS_FOLDER}/{name}")
-}
-
-/// Returns the client of this machine's fleetd.
-pub(crate) fn local_fleet() -> FleetClient {
-    let endpoint = Url { origin: Origin::unix(SOCKET), target: "/".to_owned() };
-    FleetClient::new(HttpClient::new(Arc::new(TokioNet::default())), endpoint, FLEET_TIMEOUT)
 }
 
 /// Returns the Unix time.
@@ -71,16 +55,8 @@ pub(crate) fn by_stack<T: DeserializeOwned>(values: &Values) -> BTreeMap<&str, T
 
 impl Store {
     pub(crate) fn local() -> io::Result<Self> {
-        let [authorities, certificate, key] =
-            ["ca.pem", "client.pem", "client-key.pem"].map(|name| Some(tls_file(name)));
-        let net = Arc::new(TokioNet::default());
-        let net = TlsFiles { authorities, certificate, key }.secure(net, Trust::Known)?;
-
-        let origin = Origin::tcp("127.0.0.1", CLIENT_PORT).with_tls();
-        let (http, endpoints) =
-            (HttpClient::new(net.clone()), vec![Url { origin, target: "/".into() }]);
-        let keys = KeysClient::new(http.clone(), endpoints.clone()).with_deadline(TIMEOUT);
-        Ok(Self { keys: Arc::new(keys), trust: TrustClient { http, endpoints }, net })
+        let Vault { keys, trust } = Vault::local()?;
+        Ok(Self { keys, net: trust.http.net().clone(), trust })
     }
 
     /// Reads a document. One that cannot be parsed counts as none.

@@ -14,7 +14,10 @@ const GROUPS: [(&str, &str); 8] = [
     ("Set up a cluster", "cluster machine update drain undrain token"),
     ("Give and get access", "context access kubeconfig certs"),
     ("Change this machine", "boot reset kubernetes"),
-    ("Called by the system's units", "extensions memory-guard notifier prune-images trust-agent"),
+    (
+        "Called by the system's units",
+        "deploy-agent extensions memory-guard notifier prune-images trust-agent",
+    ),
     ("Applets", ""),
 ];
 

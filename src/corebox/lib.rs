@@ -18,6 +18,7 @@ use base::cli::output::Output;
 use base::exit::{Exit, report};
 use etcd::cli::certs;
 use fleetctl::daily;
+use fleetctl::delegated::agent;
 use kubernetes::cli::{kubeconfig, kubernetes as node};
 use provision::cli::extensions;
 use update::cli::boot;
@@ -95,6 +96,7 @@ pub fn command(applets: &[Applet]) -> Command {
         .subcommand(backup::cli::command())
         .subcommand(boot::command())
         .subcommand(certs::command())
+        .subcommand(agent::command())
         .subcommand(extensions::command())
         .subcommand(kubeconfig::command())
         .subcommand(node::command())
@@ -128,6 +130,7 @@ fn run(applets: &[Applet], args: &[OsString], output: &mut Output) -> Exit {
         Some((backup::cli::NAME, matches)) => return backup::cli::run(matches, output),
         Some((boot::NAME, matches)) => return boot::run(matches, output),
         Some((certs::NAME, matches)) => return certs::run(matches, output),
+        Some((agent::NAME, matches)) => return agent::run(matches),
         Some((extensions::NAME, matches)) => return extensions::run(matches, output),
         Some((kubeconfig::NAME, matches)) => return kubeconfig::run(matches, output),
         Some((node::NAME, matches)) => return node::run(matches, output),

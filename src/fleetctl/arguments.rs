@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches};
+use serde::{Deserialize, Serialize};
 
 use crate::columns::{FieldsError, Ids, Legend};
 use base::cli::output::Format;
@@ -18,7 +19,8 @@ pub(crate) const ATTEMPT: Duration = Duration::from_secs(2);
 pub(crate) const JOURNAL_LINES: u32 = 10;
 
 /// Timeout for a unit to reach its desired state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub(crate) enum WaitLimit {
     /// No wait.
     None,

@@ -18,7 +18,7 @@ use crate::shell::terminal::Tty;
 use crate::stack::compose_files::is_compose;
 use crate::stack::locks::Queue;
 use crate::stack::rollback::Rollback;
-use crate::stack::{Extent, StackDeploy, env};
+use crate::stack::{Extent, StackDeploy, Supply, env};
 use crate::subjects::{self, Subject};
 use crate::units::remote::{JournalOptions, Target};
 use base::cli::consent::Consent;
@@ -195,6 +195,7 @@ impl Arguments<'_> {
             }
             (_, Some(request)) => Operation::DeployStack(Box::new(StackDeploy {
                 request,
+                supply: Supply::Local,
                 extent: if self.is_set("plan") { Extent::PlanOnly } else { Extent::Whole },
                 consent: self.consent(),
                 reach: Reach { prunes: self.is_set("prune"), takes_over: self.is_set("take-over") },

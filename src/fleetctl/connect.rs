@@ -14,7 +14,7 @@ use base::cli::output::Output;
 use base::exit::Hint;
 use base::host::{Host as _, Linux};
 use base::http::client::{HttpClient, Login};
-use base::net::tls::{Holder, Trust};
+use base::net::tls::Trust;
 use base::net::{Address, Net};
 use base::tasks::Tasks;
 use fleet::daemon::api::direct;
@@ -63,7 +63,7 @@ pub(crate) async fn open(
     let is_secured = settings.driver != Driver::Api && settings.endpoints[0].origin.is_encrypted();
     let is_direct = is_secured && settings.tunnel.is_none();
     let members = if is_direct { settings.endpoints.clone() } else { Vec::new() };
-    let shells = Shells { ssh, port: settings.ssh_port, members };
+    let shells = Shells { ssh: Some(ssh), port: settings.ssh_port, members };
     let vault = is_secured.then(|| vault(&settings, &http));
     Ok(Connections { client: client(settings, http, tasks).await?, shells, vault })
 }
@@ -96,29 +96,31 @@ pub(crate) async fn client(
     http: HttpClient,
     tasks: &Tasks,
 ) -> Result<FleetClient, ConnectError> {
-    let author = author(&settings);
+    let (author, delegates) = (author(&settings), settings.delegates());
     let Settings { mut endpoints, deadline, .. } = settings;
     let client = match settings.driver {
-        Driver::Api => FleetClient::new(http, endpoints.swap_remove(0), deadline),
-        Driver::Etcd(paths) => {
+        Driver::Etcd(paths) if !delegates => {
             // One request leaves time for several members.
             let keys = Arc::new(KeysClient::new(http, endpoints).with_deadline(deadline / 4));
             direct::client(keys, paths, deadline, tasks).await.map_err(ConnectError::Store)?
         }
+        Driver::Api | Driver::Etcd(_) => FleetClient::new(http, endpoints.swap_remove(0), deadline),
     };
     Ok(client.with_author(author))
 }
 
-/// Returns `USER@HOSTNAME`, after the name in the certificate of a colleague or a CI job.
+/// Returns the [`login`], after the name in the certificate of a colleague or a CI job.
 fn author(settings: &Settings) -> String {
+    let holder = settings.holder().filter(|holder| holder.role.is_some());
+    let name = holder.map(|holder| holder.subject.name).filter(|name| name != OWNER);
+    name.map_or_else(login, |name| format!("{name} ({})", login()))
+}
+
+/// Returns `USER@HOSTNAME`.
+pub(crate) fn login() -> String {
     let user = ["SUDO_USER", "USER", "LOGNAME"].into_iter().find_map(environment::variable);
-    let hostname = Linux::default().hostname().unwrap_or_default();
-    let login = user.map_or_default(|user| format!("{user}@")) + &hostname;
-    let holder =
-        settings.tls.certificate.as_ref().and_then(|path| Holder::read(path.as_ref()).ok());
-    let name = holder.filter(|holder| holder.role.is_some()).map(|holder| holder.subject.name);
-    name.filter(|name| name != OWNER)
-        .map_or_else(|| login.clone(), |name| format!("{name} ({login})"))
+    user.map_or_default(|user| format!("{user}@"))
+        + &Linux::default().hostname().unwrap_or_default()
 }
 
 /// Reads the token in a file.

@@ -6,6 +6,8 @@
 //!   daily: the verbs of `corebox` ─▶ subjects      ├─▶ stack/     ─┼─▶ calls to the machines, through a member
 //!                                                  └─▶ data/      ─┴─▶ jobs in the store ─▶ the leader of the backups
 //! ```
+//! For a context with the role `deploy`, a member runs the verb (`delegated/`).
+//!
 //! Exit codes and messages are those of fleetctl 1.0.0; `testbed/golden/fleet-differences.txt` has the
 //! exceptions. Additions: `--output json|yaml`, `drain`, `undrain`, `rebalance`, `why`,
 //! `secret`, `login`, and the commands for services and their data.
@@ -34,6 +36,7 @@ mod commands;
 mod connect;
 pub mod daily;
 mod data;
+pub mod delegated;
 mod dispatch;
 mod secret;
 mod services;
@@ -122,13 +125,20 @@ async fn execute(invocation: Invocation, net: Arc<dyn Net>, mut output: Output) 
             for notice in &settings.notices {
                 output.complain(notice);
             }
-            let tasks = Tasks::default();
+            let (tasks, delegates) = (Tasks::default(), settings.delegates());
             let exit = match connect::open(*settings, net, &tasks, &mut output).await {
+                Ok(connections) if delegates => {
+                    Box::pin(Session::new(connections, output).delegate(operation)).await
+                }
                 Ok(connections) => Box::pin(Session::new(connections, output).run(operation)).await,
                 Err(why) => fail_with(&why, &mut output),
             };
             tasks.stop();
             return exit;
+        }
+        Invocation::Secret(settings, _) if settings.delegates() => {
+            output.complain(delegated::NEEDS_ADMIN);
+            return Exit::Failure;
         }
         Invocation::Secret(settings, verb) => {
             let tasks = Tasks::default();

@@ -1,6 +1,7 @@
 //! State of one run of a `fleetctl` command, and the requests and reports that all commands use.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use crate::columns::{Ids, machine_label};
 use crate::connect::Connections;
@@ -11,7 +12,9 @@ use base::exit::{Exit, Hint, chain, report, with_hint};
 use fleet_api::client::FleetClient;
 use fleet_api::wire::UnitFile;
 use fleet_api::wire::api::{Machine, Unit};
+use fleet_api::wire::events::printable;
 use fleet_api::wire::names::mangle;
+use rpc::wire::scope::Scope;
 use stacks::cluster::{Cluster, Vault, by_id};
 
 /// Result of a step. An error ends the process with this code.
@@ -24,16 +27,31 @@ pub(crate) struct Session {
     pub(crate) shells: Shells,
     pub(crate) vault: Option<Vault>,
     pub(crate) output: Output,
+    /// Working directory of the user.
+    pub(crate) directory: PathBuf,
+    /// Limits of the user, if a member runs the command for the role `deploy`.
+    pub(crate) scope: Option<Scope>,
     machines: BTreeMap<String, Machine>,
 }
 
 impl Session {
     pub(crate) fn new(Connections { client, shells, vault }: Connections, output: Output) -> Self {
-        Self { client, shells, vault, output, machines: BTreeMap::new() }
+        let directory = std::env::current_dir().unwrap_or_default();
+        Self { client, shells, vault, output, directory, scope: None, machines: BTreeMap::new() }
     }
 
     pub(crate) fn cluster(&self) -> Cluster {
         Cluster { fleet: self.client.clone(), vault: self.vault.clone() }
+    }
+
+    /// Refuses a stack outside of the user's scope.
+    pub(crate) fn permit(&mut self, stack: &str) -> CommandResult {
+        let Some(scope) = self.scope.as_ref().filter(|scope| !scope.has_stack(stack)) else {
+            return Ok(());
+        };
+        let (stack, own) = (printable(stack), scope.stacks.join(", "));
+        Err(self
+            .refuse(format_args!("This context may not use the stack {stack}\nhint: it has {own}")))
     }
 
     /// Returns the unit that an argument means.

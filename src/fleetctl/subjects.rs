@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use crate::arguments::{Replace, WaitLimit};
 use crate::session::{CommandResult, Session};
 use crate::shell::terminal::Tty;
@@ -20,9 +22,11 @@ use fleet_api::wire::one_off::OneOff;
 use fleet_api::wire::service_api::{Condition, Instance, Service, ServiceChange};
 use fleet_api::wire::{JobState, built};
 use stacks::cluster::by_id;
+use stacks::confinement::is_in_scope;
 
 /// Compose files at hand.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub(crate) struct Project {
     pub(crate) stack: String,
     /// Names of its services. There are none if only `--name` has named the stack.
@@ -31,7 +35,8 @@ pub(crate) struct Project {
 }
 
 /// Without a name it is the project's stack, and without either all services.
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub(crate) struct Subject {
     pub(crate) name: Option<String>,
     pub(crate) project: Option<Project>,
@@ -73,6 +78,15 @@ impl Subject {
         let is_own = project.keys.contains(key) || (project.files.is_empty() && !key.contains('.'));
         is_own.then(|| format!("{}.{}{instance}", key.to_lowercase(), project.stack))
     }
+
+    /// Returns the stack that it names, or to which its service belongs by its name. It is empty for all services.
+    fn stack(&self) -> String {
+        let Some(name) = self.qualified().or(self.name.clone()) else {
+            return self.project.as_ref().map_or_default(|project| project.stack.clone());
+        };
+        let service = short_name(&name).split('@').next().unwrap_or_default();
+        service.rsplit('.').next().unwrap_or_default().to_lowercase()
+    }
 }
 
 impl Meant {
@@ -93,9 +107,25 @@ impl Meant {
 }
 
 impl Session {
+    /// Returns the services in the user's scope.
+    async fn own_services(&mut self) -> CommandResult<Vec<Service>> {
+        let Some(scope) = self.scope.clone() else { return self.services().await };
+
+        let mut own = Vec::new();
+        for service in self.services().await? {
+            let stack = short_name(&service.name).rsplit('.').next().unwrap_or_default();
+            if scope.has_stack(stack)
+                && is_in_scope(&scope, &self.stored_file(&service.name).await?)
+            {
+                own.push(service);
+            }
+        }
+        Ok(own)
+    }
+
     /// With `may_be_gone`, it takes any instance of a service.
     async fn meant(&mut self, subject: Subject, may_be_gone: bool) -> CommandResult<Meant> {
-        let all = self.services().await?;
+        let all = self.own_services().await?;
         let Some(name) = subject.qualified().or(subject.name) else {
             let Some(Project { stack, .. }) = subject.project else {
                 return Ok(Meant::Stack(String::new(), all));
@@ -120,7 +150,8 @@ impl Session {
         let is_instance = name
             .split_once('@')
             .is_some_and(|(own, _)| all.iter().any(|it| short_name(&it.name) == own));
-        if self.unit(&name).await?.is_some() || (is_instance && may_be_gone) {
+        let is_unit = (is_instance || self.scope.is_none()) && self.unit(&name).await?.is_some();
+        if is_unit || (is_instance && may_be_gone) {
             return Ok(Meant::Unit(name));
         }
         Err(self.refuse(format_args!(
@@ -131,6 +162,9 @@ impl Session {
     pub(crate) async fn on_subject(&mut self, subject: Subject, verb: Verb) -> CommandResult {
         let (is_named, here) =
             (subject.name.is_some(), subject.project.as_ref().map(|it| it.stack.clone()));
+        if is_named || here.is_some() || !matches!(verb, Verb::List(_)) {
+            self.permit(&subject.stack())?;
+        }
         let meant = self.meant(subject, matches!(verb, Verb::Logs(_))).await?;
         let name = meant.name();
 
@@ -241,6 +275,10 @@ impl Session {
                 self.run_once(&service, &command).await
             }
             (Verb::History(format), Meant::Service(_)) => self.history(&name, format).await,
+            // Only a release says that a version has no privileges.
+            (Verb::Rollback(_), Meant::Service(_)) if self.scope.is_some() => {
+                Err(self.refuse("The role `deploy` rolls back only whole stacks"))
+            }
             (Verb::Rollback(rollback), Meant::Service(service)) => {
                 self.roll_back_service(&service, rollback, true).await
             }

@@ -6,13 +6,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use http::StatusCode;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::keys::Keys;
 use crate::mirror::{self, Change};
-use crate::wire::calls::{ANSWER_TIMEOUT, CallRoute, ITSELF, PROTOCOL, Rank, Ring, Topic};
+use crate::wire::calls::{ANSWER_TIMEOUT, CallRoute, ITSELF, PROTOCOL, Ring, Topic};
 use crate::wire::report::sentence;
 use base::http::upgrade::{self, UpgradeError};
 use base::net::tls::means_no_access;
@@ -22,6 +24,8 @@ use base::url::Url;
 
 /// Timeout for a call at one member: the connection, the write of the key, and the answer.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(12);
+/// Time after which the next member is called too.
+const TURN_DELAY: Duration = Duration::from_millis(500);
 /// Calls that a daemon answers at once, which includes those that it only refuses.
 const ANSWERS_MAX: usize = 128;
 
@@ -77,6 +81,27 @@ impl Caller {
         }
         // A member that is down says nothing.
         Err(distrust.map_or_else(|| CallError::NoMember(causes.join("; ")), CallError::Refused))
+    }
+
+    /// Connects to a daemon on the machine of any member. It does not wait for a member that is down.
+    pub async fn call_any_member(&self, topic: Topic) -> Result<Box<dyn Io>, CallError> {
+        let attempt = async |(member, turn): (&'_ Url, u32)| {
+            tokio::time::sleep(TURN_DELAY * turn).await;
+            let call =
+                connect(&*self.net, member, CallRoute::Call { machine: ITSELF, topic }).await;
+            call.map_err(|error| (member.origin.to_string(), error))
+        };
+        let mut attempts: FuturesUnordered<_> = self.members.iter().zip(0..).map(attempt).collect();
+
+        let mut causes = Vec::new();
+        while let Some(call) = attempts.next().await {
+            match call {
+                Ok(io) => return Ok(io),
+                Err((_, refusal @ CallError::Refused(_))) => return Err(refusal),
+                Err((member, error)) => causes.push(format!("{member}: {error}")),
+            }
+        }
+        Err(CallError::NoMember(causes.join("; ")))
     }
 
     /// Returns a network for each member, on which any address leads to a daemon of that member's machine.
@@ -158,7 +183,7 @@ impl Callee {
     pub fn answer<F>(
         self,
         tasks: &Tasks,
-        serve: impl Fn(Box<dyn Io>, Rank) -> F + Send + Sync + 'static,
+        serve: impl Fn(Box<dyn Io>, Ring) -> F + Send + Sync + 'static,
     ) where
         F: Future<Output = ()> + Send + 'static,
     {
@@ -174,7 +199,7 @@ impl Callee {
                 let (net, serve) = (net.clone(), serve.clone());
                 owner.spawn_until_stopped("call", async move {
                     if let Some(io) = pick_up(&*net, &ring).await {
-                        serve(io, ring.rank).await;
+                        serve(io, ring).await;
                     }
                     drop(place);
                 });

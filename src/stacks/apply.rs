@@ -14,8 +14,6 @@ use fleet_api::wire::events::printable;
 use fleet_api::wire::service_api::{Deploy, ServiceChange};
 use fleet_api::wire::stack_api::Text;
 use fleet_api::wire::stack_record::StackRecord;
-use rpc::document;
-use rpc::keys::Write;
 
 /// Status of fleet's refusals.
 const CONFLICT: u16 = 409;
@@ -104,11 +102,7 @@ impl<'a, O: Observer> Run<'a, O> {
         let cluster = self.cluster;
         match step {
             Step::SetPolicy { stack, policy } => {
-                let (keys, path) = (&self.vault()?.keys, format!("{POLICIES}/{stack}"));
-                let written = match policy {
-                    Some(policy) => keys.put(&path, Write::json(policy)).await.map(drop),
-                    None => document::remove(&**keys, &path).await.map(drop),
-                };
+                let written = self.vault()?.replace(&format!("{POLICIES}/{stack}"), *policy).await;
                 written.map_err(StackError::store("Error with the backups"))
             }
             Step::SetSecret { name, value } => {

@@ -1,21 +1,36 @@
 //! The clients by which a deploy reaches a cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::sync::Arc;
+use std::time::Duration;
+
+use serde::Serialize;
 
 use crate::error::{Result, StackError};
+use base::cli::context::CLIENT_PORT;
+use base::cli::local_store::TLS_FOLDER;
+use base::http::client::HttpClient;
+use base::net::TokioNet;
+use base::net::tls::{TlsFiles, Trust};
+use base::url::{Origin, Url};
 use fleet_api::client::FleetClient;
 use fleet_api::wire::UnitFile;
-use fleet_api::wire::api::{Machine, Unit};
+use fleet_api::wire::api::{Machine, SOCKET, Unit};
 use fleet_api::wire::data::Data;
 use fleet_api::wire::service_api::Service;
 use rpc::calls::Caller;
 use rpc::document;
-use rpc::keys::{Keys, KeysFailure};
+use rpc::keys::{Keys, KeysFailure, Write};
+use rpc::keys_http::KeysClient;
 use rpc::trust_http::TrustClient;
 use rpc::wire::firewall::Opening;
 use rpc::wire::report::Report;
 use rpc::wire::trust::{REPORTS, SECRETS};
+
+/// Timeouts for a request to the daemons of this machine. They cover an election.
+const LOCAL_TIMEOUT: Duration = Duration::from_secs(8);
+const FLEET_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A cluster as a client sees it.
 #[derive(Debug, Clone)]
@@ -81,6 +96,32 @@ impl Cluster {
 }
 
 impl Vault {
+    /// Returns the way to the store on this machine, with the machine's certificate.
+    pub fn local() -> io::Result<Self> {
+        let [authorities, certificate, key] = ["ca.pem", "client.pem", "client-key.pem"]
+            .map(|name| Some(format!("{TLS_FOLDER}/{name}")));
+        let net = Arc::new(TokioNet::default());
+        let http =
+            HttpClient::new(TlsFiles { authorities, certificate, key }.secure(net, Trust::Known)?);
+
+        let origin = Origin::tcp("127.0.0.1", CLIENT_PORT).with_tls();
+        let endpoints = vec![Url { origin, target: "/".into() }];
+        let keys = KeysClient::new(http.clone(), endpoints.clone()).with_deadline(LOCAL_TIMEOUT);
+        Ok(Self { keys: Arc::new(keys), trust: TrustClient { http, endpoints } })
+    }
+
+    /// Writes a document, or removes it.
+    pub(crate) async fn replace(
+        &self,
+        path: &str,
+        value: Option<&(impl Serialize + Sync)>,
+    ) -> std::result::Result<(), KeysFailure> {
+        match value {
+            Some(value) => self.keys.put(path, Write::json(value)).await.map(drop),
+            None => document::remove(&*self.keys, path).await.map(drop),
+        }
+    }
+
     pub fn caller(&self) -> Caller {
         Caller::new(self.trust.http.net().clone(), self.trust.endpoints.clone())
     }
@@ -104,6 +145,12 @@ impl Vault {
         Ok(report
             .and_then(|(text, _)| serde_json::from_str::<Report>(&text).ok()?.state?.open_ports))
     }
+}
+
+/// Returns the client of this machine's fleetd.
+pub fn local_fleet() -> FleetClient {
+    let endpoint = Url { origin: Origin::unix(SOCKET), target: "/".to_owned() };
+    FleetClient::new(HttpClient::new(Arc::new(TokioNet::default())), endpoint, FLEET_TIMEOUT)
 }
 
 pub fn by_id(machines: Vec<Machine>) -> BTreeMap<String, Machine> {

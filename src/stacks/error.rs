@@ -1,7 +1,9 @@
 //! Reasons for which a deploy ends.
 
 use crate::compose::{Note, Notes};
+use crate::confinement::Trespass;
 use crate::preflight::Failure;
+use base::cli::output::some_of;
 use base::exit::Hint;
 use fleet_api::client::FleetError;
 use fleet_api::wire::UnitName;
@@ -42,6 +44,8 @@ pub enum StackError {
     TooManyVariables,
     #[error("Nothing is deployed: {0} exists without an end, with services or with backups")]
     Lasting(String),
+    #[error("Nothing is changed: {}", some_of(&.0.iter().map(ToString::to_string).collect::<Vec<_>>(), 10))]
+    Trespass(Vec<Trespass>),
     #[error("Service {0} not found")]
     NoService(String),
     #[error("the Compose file is refused")]
@@ -119,6 +123,7 @@ impl Hint for StackError {
             Self::NoReleases => "update the cluster, or use the `corebox` of its version",
             Self::UnknownRelease { stack, .. } => &format!("`corebox history {stack}` lists them"),
             Self::NoStore => HINT_NO_STORE,
+            Self::Trespass(all) => all.first()?.hint(),
             Self::Lasting(_) => {
                 "only a new stack can expire; `corebox deploy --name OTHER` makes one"
             }

@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use serde::{Deserialize, Serialize};
+
 use crate::cluster::Cluster;
 use crate::error::{Result, StackError};
 use crate::gather::Facts;
@@ -10,12 +12,12 @@ use base::clock::Timestamp;
 use fleet_api::wire::backups::{CATALOGS, EXPIRIES, Expiry};
 use fleet_api::wire::data::{STACKS, is_volume};
 use rpc::document;
-use rpc::keys::Write;
 
 const WHAT: &str = "Error with the end of the stack";
 
 /// Wish of a deploy for the life of its stack.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Lifetime {
     #[default]
     Unchanged,
@@ -83,11 +85,7 @@ impl End {
         };
 
         let path = format!("{EXPIRIES}/{}", facts.stack.name);
-        let stored = match &self.after {
-            Some(expiry) => vault.keys.put(&path, Write::json(expiry)).await.map(drop),
-            None => document::remove(&*vault.keys, &path).await.map(drop),
-        };
-        stored.map_err(StackError::store(WHAT))
+        vault.replace(&path, self.after.as_ref()).await.map_err(StackError::store(WHAT))
     }
 }
 

@@ -8,6 +8,8 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
+use serde::{Deserialize, Serialize};
+
 use crate::changes::Successors;
 use crate::cluster::{Cluster, by_id};
 use crate::compose::{self, Access, Files, Found, Known, Request, Stack};
@@ -31,7 +33,8 @@ pub struct Sources<F> {
 }
 
 /// Services outside of the file that a deploy may destroy.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Reach {
     /// `true` for those of the stack that have left the file.
     pub prunes: bool,

@@ -5,6 +5,7 @@
 //!   gather:  Survey ─▶ Facts          reads the cluster, and runs preflight jobs; nothing that runs is changed
 //!   returns: a release ─▶ Facts       the same for a rollback
 //!   changes: Facts ─▶ lines, losses   what the owner is told, and asked
+//!   confinement: Facts ─▶ refusals    what the role `deploy` may not have
 //!   plan:    Facts ─▶ steps, commit   pure
 //!   apply:   steps ─▶ the cluster     also for a restore
 //! ```
@@ -18,6 +19,7 @@ pub mod changes;
 mod checks;
 pub mod cluster;
 pub mod compose;
+pub mod confinement;
 pub mod error;
 pub mod expiry;
 pub mod gather;

@@ -108,6 +108,7 @@ pub fn commit(facts: &Facts) -> Commit {
                 .map(UnitFile::hash),
             instances: scales.iter().find(|(name, _)| *name == unit).map(|(_, count)| *count),
             variables: given.map(|(name, _)| name.clone()).collect(),
+            is_confined: service.privileges.is_empty(),
             unit,
         }
     };

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
+
 use crate::changes::{Successors, env_secret, label_of, lines_of, versions_of};
 use crate::cluster::Cluster;
-use crate::compose::{self, Secret, Stack};
+use crate::compose::{self, Note, Secret, Stack};
 use crate::error::{Result, StackError};
 use crate::gather::Facts;
 use crate::images::Images;
@@ -17,7 +19,8 @@ use fleet_api::wire::{UnitFile, UnitHash, UnitName, UnitOption};
 use rpc::wire::trust::COMPOSE_SALT;
 
 /// Wishes of the user for a rollback.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Return {
     /// Number of the release; `None` for the one before the last.
     pub number: Option<u32>,
@@ -102,14 +105,22 @@ impl Cluster {
         &self,
         stack: &str,
         contents: &Contents,
-        ReleasedService { unit, hash, image, variables, .. }: &ReleasedService,
+        ReleasedService { unit, hash, image, variables, is_confined, .. }: &ReleasedService,
     ) -> Result<compose::Service> {
         let service = self.earlier_version(stack, (unit, *hash)).await?;
         let service = service.ok_or_else(|| StackError::LostText(unit.clone()))?;
 
         // An image without a digest runs by its tag, wherever that is.
         let is_pinned = image.as_ref().is_some_and(|pin| !pin.reference.is_empty());
+        let privilege = (!is_confined).then(|| Note {
+            file: unit.clone(),
+            line: 0,
+            key: String::new(),
+            text: "the role `deploy` may not return to this version, which may have privileges"
+                .into(),
+        });
         Ok(compose::Service {
+            privileges: privilege.into_iter().collect(),
             pull_policy: if is_pinned { "" } else { "never" }.to_owned(),
             entry_words: image.as_ref().and_then(|pin: &Pin| pin.entry_words),
             shared: &contents.shared & &data_of(unit, &service.file),

@@ -36,7 +36,7 @@ use fleet_api::wire::backups::{JOBS, Job, Source};
 use fleet_api::wire::built::ImageRequest;
 use rpc::calls::Callee;
 use rpc::wire::backups::{ORDERS, PORT};
-use rpc::wire::calls::Topic;
+use rpc::wire::calls::{Rank, Topic};
 use rpc::wire::trust::{CLIENTS, Client, ClusterIdentity, IDENTITY, ROLE_AUTHORITIES};
 
 /// Spare copies of the keys of this member's disk and of the bucket.
@@ -111,22 +111,21 @@ pub(crate) async fn start(store: Store, machine: String, tasks: &Tasks) -> Resul
     });
     tasks.spawn_until_stopped("seals", keep_sealed(server.clone()));
     let keeper = Keeper::new(server.clone(), tasks.clone());
-    let router = |is_call| {
+    let router = {
         let (server, keeper) = (server.clone(), keeper.clone());
-        Router::new()
-            .fallback(move |request| server.clone().answer(keeper.clone(), is_call, request))
+        move |call| {
+            let (server, keeper) = (server.clone(), keeper.clone());
+            Router::new()
+                .fallback(move |request| server.clone().answer(keeper.clone(), call, request))
+        }
     };
 
-    let (Store { keys, net, .. }, of_calls, stop) =
-        (server.store.clone(), router(true), tasks.stopping());
-    Callee { keys, net, machine, topic: Topic::Images }
-        .answer(tasks, move |io, _| listen::http1_connection(io, of_calls.clone(), stop.clone()));
-    listen::serve_limited(
-        tls.listen(incoming),
-        router(false),
-        &ConnectionLimit::new(CONNECTIONS_MAX),
-        tasks,
-    );
+    let limit = ConnectionLimit::new(CONNECTIONS_MAX);
+    listen::serve_limited(tls.listen(incoming), router(None), &limit, tasks);
+    let (Store { keys, net, .. }, stop) = (server.store.clone(), tasks.stopping());
+    Callee { keys, net, machine, topic: Topic::Images }.answer(tasks, move |io, ring| {
+        listen::http1_connection(io, router(Some(ring.rank)), stop.clone())
+    });
     Ok(keeper)
 }
 
@@ -145,11 +144,11 @@ async fn keep_sealed(server: Arc<Server>) {
 }
 
 impl Server {
-    /// A call comes from an admin, and is only for images.
+    /// A `call` is only for images. It comes from an admin, or from the role that deploys.
     async fn answer(
         self: Arc<Self>,
         images: Arc<Keeper>,
-        is_call: bool,
+        call: Option<Rank>,
         request: Request,
     ) -> Response {
         let (head, body) = request.into_parts();
@@ -158,13 +157,16 @@ impl Server {
         let answer = async {
             let worker = match self.client(&head).await? {
                 Standing::Worker(id) => Some(id),
-                Standing::Stranger if !is_call => return Ok(forbidden()),
+                Standing::Stranger if call.is_none() => return Ok(forbidden()),
                 Standing::Member | Standing::Stranger => None,
             };
             if let Some(request) = ImageRequest::parse(&head.method, head.uri.path()) {
+                if call == Some(Rank::Reader) && !request.is_upload() {
+                    return Ok(plain(StatusCode::FORBIDDEN, "this context only sends images"));
+                }
                 return Box::pin(images.answer(request, worker, body)).await;
             }
-            let Some(route) = Route::parse(head.uri.path()).filter(|_| !is_call) else {
+            let Some(route) = Route::parse(head.uri.path()).filter(|_| call.is_none()) else {
                 return Ok(plain(StatusCode::BAD_REQUEST, "there is nothing at this path"));
             };
 

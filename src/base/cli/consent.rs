@@ -3,7 +3,7 @@
 //! Such a command names the loss before it changes anything. On a terminal it asks. Without one it refuses, and names
 //! the flag that agrees.
 
-use std::{fmt, io};
+use std::fmt;
 
 use crate::cli::output::Output;
 use crate::exit::Hint;
@@ -43,8 +43,7 @@ impl Consent {
         question: &str,
         output: &mut Output,
     ) -> Result<(), NotAgreed> {
-        let answer = || blocking(|| io::stdin().lines().next().and_then(Result::ok));
-        let terminal = output.can_ask.then_some(answer);
+        let terminal = output.keyboard().map(|read_line| move || blocking(move || read_line()));
         self.decide(losses, question, output, terminal).await
     }
 

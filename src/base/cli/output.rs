@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 
 use comfy_table::{ContentArrangement, Table, presets};
 use parking_lot::Mutex;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::cli::{BINARY, environment};
 use crate::exit::Exit;
@@ -19,7 +19,8 @@ use crate::exit::Exit;
 static FAILURE: OnceLock<io::Error> = OnceLock::new();
 
 /// Format of a listing.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Format {
     /// Columns for people.
     #[default]
@@ -73,9 +74,12 @@ pub struct Output {
     colours: Colours,
     /// `true` if standard error is a terminal.
     shows_progress: bool,
-    /// `true` if standard input is a terminal, at which somebody can answer a question.
-    pub(super) can_ask: bool,
+    /// `None` unless there is a terminal, at which somebody can answer a question.
+    keyboard: Option<Keyboard>,
 }
+
+/// Blocks until the user has typed a line. Returns `None` at the end of the input.
+pub type Keyboard = Arc<dyn Fn() -> Option<String> + Send + Sync>;
 
 /// Use of colours.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,11 +102,12 @@ impl Output {
         let out = io::stdout();
         let terminal = out.is_terminal();
         let plain = environment::variable("NO_COLOR").is_some();
+        let read_line = || io::stdin().lines().next().and_then(Result::ok);
         Self {
             columns: if terminal { columns_of(&out) } else { None },
             colours: if terminal && !plain { Colours::On } else { Colours::Off },
             shows_progress: io::stderr().is_terminal(),
-            can_ask: io::stdin().is_terminal(),
+            keyboard: io::stdin().is_terminal().then(|| Arc::new(read_line) as Keyboard),
             out: Box::new(out),
             err: Box::new(io::stderr()),
         }
@@ -111,9 +116,27 @@ impl Output {
     /// Creates an output that keeps its text, for tests.
     pub fn kept() -> (Self, Kept) {
         let kept = Kept::default();
-        let (out, err) = (Box::new(kept.out.clone()), Box::new(kept.err.clone()));
-        let colours = Colours::Off;
-        (Self { out, err, columns: None, colours, shows_progress: false, can_ask: false }, kept)
+        (Self::diverted(kept.out.clone(), kept.err.clone(), None, None), kept)
+    }
+
+    /// Creates the output of a command whose user is elsewhere, and may have a terminal with so many `columns`.
+    pub fn diverted(
+        out: impl Write + Send + 'static,
+        err: impl Write + Send + 'static,
+        columns: Option<u16>,
+        keyboard: Option<Keyboard>,
+    ) -> Self {
+        let (out, err) = (Box::new(out), Box::new(err));
+        Self { out, err, columns, colours: Colours::Off, shows_progress: false, keyboard }
+    }
+
+    /// Returns the width of the terminal, if the output is one.
+    pub const fn columns(&self) -> Option<u16> {
+        self.columns
+    }
+
+    pub fn keyboard(&self) -> Option<Keyboard> {
+        self.keyboard.clone()
     }
 
     /// Returns the use of colours.
@@ -158,7 +181,7 @@ impl Output {
 
     /// Writes a question to standard error, and leaves its line open for the answer.
     pub fn prompt(&mut self, text: impl fmt::Display) {
-        ignore_closed(write!(self.err, "{text}"));
+        ignore_closed(write!(self.err, "{text}").and_then(|()| self.err.flush()));
     }
 
     /// Shows the progress of long work on a terminal, in place of the one before. An empty text removes

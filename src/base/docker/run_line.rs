@@ -38,6 +38,15 @@ pub struct RunLine<'a> {
     image_place: Range<usize>,
 }
 
+/// Value of a `-v` that has a source.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Mount<'a> {
+    /// Name of a volume, or a path of the machine.
+    pub source: &'a str,
+    pub target: &'a str,
+    pub is_read_only: bool,
+}
+
 impl<'a> RunLine<'a> {
     /// Reads a command; `None` if it is another one, or if a variable has the image.
     pub fn parse(text: &'a str) -> Option<Self> {
@@ -68,6 +77,15 @@ impl<'a> RunLine<'a> {
             _ => flag[0].split_once('='),
         });
         pairs.filter(|(name, _)| names.contains(name)).map(|(_, value)| value)
+    }
+
+    pub fn mounts(&self) -> impl Iterator<Item = Mount<'a>> {
+        self.values(&["-v"]).filter_map(|value| {
+            let mut parts = value.trim_matches('"').split(':');
+            let (source, target) = (parts.next()?, parts.next()?);
+            let is_read_only = parts.flat_map(|all| all.split(',')).any(|option| option == "ro");
+            Some(Mount { source, target, is_read_only })
+        })
     }
 
     pub fn network(&self) -> Option<&'a str> {

@@ -190,12 +190,13 @@ impl Guard {
         let certificate = certificate.and_then(|slot| slot.get());
         let name = certificate.map(|shown| shown.common_name.as_str());
         let right = match list {
-            None => {
-                certificate.map(|shown| match shown.holder.as_ref().map(|holder| holder.role) {
-                    None | Some(Role::Admin | Role::Worker) => Right::Write,
-                    Some(Role::ReadOnly | Role::Balancer | Role::Joining) => Right::Read,
-                })
-            }
+            None => certificate.and_then(|shown| {
+                match shown.holder.as_ref().map(|holder| holder.role) {
+                    None | Some(Role::Admin | Role::Worker) => Some(Right::Write),
+                    Some(Role::ReadOnly | Role::Balancer | Role::Joining) => Some(Right::Read),
+                    Some(Role::Deploy) => None,
+                }
+            }),
             Some(list) => {
                 let clients = list.clients().map_err(|error| {
                     tracing::error!(%error, "nobody is served");

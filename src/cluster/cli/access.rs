@@ -20,6 +20,7 @@ use base::cli::runtime;
 use base::clock::Timestamp;
 use base::net::tls::{Holder, Issued, Role, uncertified};
 use provision::wire::ssh_keys::hash_of;
+use rpc::wire::scope::{self, PATTERNS_MAX, Scope};
 use rpc::wire::settings::{PEOPLE, Person, SSH_KEYS, Settings, SshKey};
 use rpc::wire::trust::{
     AGE_SECONDS_MAX, CLIENTS, Call, Certified, Client, NewPerson, OWNER, PREFIXES, Prefixes,
@@ -42,8 +43,19 @@ pub(super) fn command() -> Command {
         verb("add", "Grant access, and print a context for `corebox context import`").args([
             name_argument("NAME"),
             option("role", "ROLE", "An admin can do all that the owner can")
-                .value_parser(["admin", "read-only"])
+                .value_parser(["admin", "deploy", "read-only"])
                 .required(true),
+            option(
+                "stack",
+                "PATTERN",
+                "Let the role `deploy` use these stacks, such as `shop-pr-*`",
+            )
+            .value_parser(|text: &str| parse_pattern(text, "stack"))
+            .action(ArgAction::Append)
+            .required_if_eq("role", "deploy"),
+            option("host", "PATTERN", "Let it route these hosts, such as `*.shop.example`")
+                .value_parser(|text: &str| parse_pattern(text, "host"))
+                .action(ArgAction::Append),
             option("ssh-key", "FILE", "Let this admin log in to all machines as `core`")
                 .action(ArgAction::Append),
             switch("logs", "Let this read-only context read the logs of services, as admins can"),
@@ -119,8 +131,47 @@ fn parse_age(text: &str) -> std::result::Result<u64, String> {
         .ok_or_else(|| "write `12h` or `90d`, up to ten years".to_owned())
 }
 
+fn parse_pattern(text: &str, kind: &str) -> std::result::Result<String, String> {
+    let pattern = text.trim_suffix('.').to_ascii_lowercase();
+    if scope::is_pattern(&pattern) && (kind == "host" || !pattern.contains('.')) {
+        return Ok(pattern);
+    }
+    Err(format!("write the name of one {kind}, in which `*` stands for any part without a dot"))
+}
+
+/// Returns the role, and its limits if it has any.
+fn role_of(matches: &ArgMatches) -> Result<(Role, Option<Scope>)> {
+    let scope = Scope { stacks: texts(matches, "stack"), hosts: texts(matches, "host") };
+    match text(matches, "role") {
+        _ if scope.stacks.len().max(scope.hosts.len()) > PATTERNS_MAX => invalid(format!(
+            "a context has up to {PATTERNS_MAX} of `--stack`, and as many of `--host`"
+        )),
+        "deploy" => Ok((Role::Deploy, Some(scope))),
+        _ if scope != Scope::default() => {
+            invalid("`--stack` and `--host` limit only `--role deploy`")
+        }
+        "admin" => Ok((Role::Admin, None)),
+        _ => Ok((Role::ReadOnly, None)),
+    }
+}
+
+/// Refuses the role `deploy` while a member would take its record for a damaged one.
+async fn check_members_deploy(store: &Store) -> Result<()> {
+    let each = store.each_member(Call::Status).await?;
+    let old = each.iter().find(|(_, status)| status.as_ref().is_ok_and(|it| !it.deploys));
+    old.map_or(Ok(()), |(member, _)| {
+        invalid(format!(
+            "the member {} is too old for the role `deploy`; update it first",
+            member.name
+        ))
+    })
+}
+
 async fn add(store: &Store, name: &str, matches: &ArgMatches, output: &mut Output) -> Result<()> {
-    let role = if text(matches, "role") == "admin" { Role::Admin } else { Role::ReadOnly };
+    let (role, scope) = role_of(matches)?;
+    if role == Role::Deploy {
+        check_members_deploy(store).await?;
+    }
     let expires = matches.get_one::<u64>("expires").map(|age| settings::now() + age);
     let files: Vec<_> = texts(matches, "ssh-key").into_iter().map(PathBuf::from).collect();
     let lines = if files.is_empty() { Vec::new() } else { founding::ssh_keys(&files)? };
@@ -146,6 +197,7 @@ async fn add(store: &Store, name: &str, matches: &ArgMatches, output: &mut Outpu
         expires: end,
         is_revoked: false,
         reads_logs,
+        scope,
         author,
     };
     let of_person = SshKey { person: name.to_owned(), expires: end, ..SshKey::default() };
@@ -158,7 +210,8 @@ async fn add(store: &Store, name: &str, matches: &ArgMatches, output: &mut Outpu
     context::export(&access, output);
     let how = if keys.is_empty() { "" } else { ", also by ssh" };
     let how = if reads_logs { ", with logs" } else { how };
-    store.notify("access", name, &format!("is {role}{until}{how}")).await;
+    let limits = person.scope.map_or_default(|scope| format!(", for {scope}"));
+    store.notify("access", name, &format!("is {role}{until}{how}{limits}")).await;
     if keys.is_empty() { Ok(()) } else { spread(store, &all, output).await }
 }
 
@@ -210,8 +263,8 @@ async fn rows(store: &Store, output: &mut Output) -> Result<Vec<Row>> {
         detail,
     };
     let (settings, all) = (store.settings().await?, machines::list(store).await?);
-    let readers = settings.items(&PEOPLE).into_iter().filter(|(_, it)| it.may_read_logs());
-    let readers: BTreeSet<_> = readers.map(|(_, person)| person.key).collect();
+    let people = settings.items(&PEOPLE).into_iter().map(|(_, it)| (it.key.clone(), it));
+    let people: BTreeMap<_, _> = people.collect();
 
     let is_rotating = rotation::is_under_way(&store.keys).await?;
     let mut rows = vec![row(OWNER, "admin", "has the secret".to_owned())];
@@ -230,12 +283,15 @@ async fn rows(store: &Store, output: &mut Output) -> Result<Vec<Row>> {
         let time = |seconds| Timestamp::from_secs(seconds).rfc3339();
         let until = client.expires.map_or_default(|end| format!(" until {}", time(end)));
         let since = (client.since > 0).then(|| format!("since {}", time(client.since)));
-        let logs =
-            if client.keys.values().any(|key| readers.contains(key)) { ", with logs" } else { "" };
+        let rights = match client.keys.values().find_map(|key| people.get(key)) {
+            Some(Person { scope: Some(scope), .. }) => printable(&format!(", for {scope}")),
+            Some(person) if person.may_read_logs() => ", with logs".to_owned(),
+            Some(_) | None => String::new(),
+        };
         rows.push(row(
             name,
             role,
-            since.unwrap_or_default() + &until + logs + &by(&client.author) + &rotation,
+            since.unwrap_or_default() + &until + &rights + &by(&client.author) + &rotation,
         ));
     }
 
@@ -297,6 +353,7 @@ async fn revoke(store: &Store, name: &str, output: &mut Output) -> Result<()> {
             expires,
             is_revoked: false,
             reads_logs: false,
+            scope: None,
             author: client.author.clone(),
         });
         let own: Vec<_> =

@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use crate::server::claims::Claim;
 use crate::server::response::{json_response, message, not_found, to_line};
 use crate::server::v2;
-use crate::trust::rights::{Denied, Verdict};
+use crate::trust::rights::{Denied, Rights, Verdict};
 use crate::trust::{self, Refusal, Trust, refused};
 use base::http::body;
 use base::http::upgrade::{self, Upgrade};
@@ -100,9 +100,8 @@ async fn connect(
     };
 
     if let Some(holder) = holder {
-        allowed(
-            trust::decide(&users.member, holder, users.deadline, |rights| rights.call(topic)).await,
-        )?;
+        let may_call = |rights: &Rights<'_>| rights.call(machine, topic);
+        allowed(trust::decide(&users.member, holder, users.deadline, may_call).await)?;
     }
     let key = topic.key(machine);
     let access =

@@ -8,14 +8,15 @@ use tokio::io::{AsyncWriteExt as _, BufReader, copy_buf, split};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::timeout;
 
-use crate::trust::{Refusal, Trust, refused};
+use crate::trust::rights::Rights;
+use crate::trust::{Refusal, Trust, check, refused};
 use base::http::WRITE_BYTES;
 use base::net::Io;
 use base::net::tls::{Role, RoleHolder};
 use rpc::wire::calls::{ANSWER_TIMEOUT, ITSELF, Rank, Ring, Topic};
 use store::Expect;
 
-/// Calls at once, of admins and of those who only read logs. Each has two connections and two buffers.
+/// Calls at once, of admins and of all others. Each has two connections and two buffers.
 const CALLS_MAX: usize = 256;
 
 type Pickup = oneshot::Sender<Box<dyn Io>>;
@@ -66,7 +67,9 @@ impl Trust {
         let machine = if machine == ITSELF { &self.provenance.machine } else { machine };
         let own = self.member.members_published().into_iter().find(|it| it.0 == self.member.id());
         let urls = own.map_or_default(|(_, _, published)| published.client_urls);
-        let ring = Ring { id: hex::encode(base::random::secret::<16>()), urls, rank };
+        let limits = |rights: &Rights<'_>| rights.deployer();
+        let deployer = caller.and_then(|holder| check(&self.member, holder, limits));
+        let ring = Ring { id: hex::encode(base::random::secret::<16>()), urls, rank, deployer };
 
         let (pickup, answer) = oneshot::channel();
         {

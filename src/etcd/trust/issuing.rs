@@ -101,8 +101,8 @@ impl Trust {
                 "`{name}` cannot name a person: {NAME_RULE}; some are reserved"
             ));
         }
-        if ![Role::Admin, Role::ReadOnly].contains(&person.role) {
-            return refused("a person is `admin` or `read-only`");
+        if !person.role.is_of_person() {
+            return refused("a person is `admin`, `deploy` or `read-only`");
         }
 
         let Author { name: author, end } = self.author(admin);

@@ -167,6 +167,7 @@ impl Trust {
             is_open: self.clients.serves_plain(),
             is_quiet: plain_clients.is_empty() && self.started.elapsed() >= securing::QUIET_TIME,
             plain_clients,
+            deploys: true,
         })
     }
 
@@ -200,11 +201,7 @@ fn stored(member: &Member, path: &str) -> Option<Stored> {
 }
 
 /// Asks the rights of a client, as this member knows them.
-pub(crate) fn check(
-    member: &Member,
-    holder: &RoleHolder,
-    ask: impl Fn(&Rights<'_>) -> Verdict,
-) -> Verdict {
+pub(crate) fn check<T>(member: &Member, holder: &RoleHolder, ask: impl Fn(&Rights<'_>) -> T) -> T {
     let now = member.clock().now();
     member.read(|machine| ask(&Rights { holder, tree: &machine.keys_v2, now }))
 }

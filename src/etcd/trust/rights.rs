@@ -9,11 +9,12 @@ use serde::de::DeserializeOwned;
 use base::clock::Timestamp;
 use base::net::tls::{Role, RoleHolder};
 use rpc::balancers;
-use rpc::wire::calls::Topic;
+use rpc::wire::calls::{Deployer, ITSELF, Topic};
 use rpc::wire::prefixes::{FLEET, KUBERNETES, OF_ACME, SERVICES, VULCAND};
-use rpc::wire::settings::{PEOPLE, SETTINGS, Settings};
+use rpc::wire::settings::{PEOPLE, Person, SETTINGS, Settings};
 use rpc::wire::trust::{
-    self, CLIENTS, Client, GRANTS, Grant, MEMBER_BALANCER, PREFIXES, Prefixes, REPORTS, ROTATION,
+    self, CLIENTS, Client, GRANTS, Grant, IDENTITY, MEMBER_BALANCER, PREFIXES, Prefixes, REPORTS,
+    ROTATION,
 };
 use rpc::wire::v3::etcdserverpb as pb;
 use rpc::wire::v3::etcdserverpb::request_op::Request as Op;
@@ -66,6 +67,10 @@ pub(crate) enum Denied {
     NotGranted,
     #[error("this context may not read logs; `corebox access add --logs` makes one that may")]
     NoLogs,
+    #[error("the cluster has no record of the stacks that this context may deploy; make it again")]
+    NoScope,
+    #[error("this context only deploys, and has `deploy`, `ps`, `logs` and the like of `corebox`")]
+    OnlyDeploys,
     /// The key is its own, but the value breaks this rule.
     #[error("{0}")]
     Value(&'static str),
@@ -147,6 +152,11 @@ impl Rights<'_> {
             || below(path, FLEET).and_then(|rest| below(rest, balancers::ROUTES)).is_some();
         let allows = match self.holder.role {
             Role::Admin | Role::ReadOnly => true,
+            Role::Deploy => {
+                // `context refresh` reads these.
+                let is_own = below(path, CLIENTS) == Some(&self.holder.name);
+                return require(is_own || is_in(&[ROTATION, IDENTITY]), Denied::OnlyDeploys);
+            }
             Role::Balancer => of_balancers,
             Role::Worker => {
                 let of_corebox = below(path, "/_corebox").and_then(|rest| rest.split('/').next());
@@ -176,6 +186,7 @@ impl Rights<'_> {
         };
         match (self.holder.role, write) {
             (Role::Admin, _) => Ok(()),
+            (Role::Deploy, _) => Err(Denied::OnlyDeploys),
             (Role::Worker, _) if self.has_v2_prefix(path, Access::Write) => Ok(()),
             (Role::Worker | Role::Balancer, Some(write)) if path.starts_with(balancers::PREFIX) => {
                 self.write_list(path, write)
@@ -213,24 +224,37 @@ impl Rights<'_> {
             Role::Balancer => {
                 require(name == balancers::SEAL_KEY && self.serves_tls(), Denied::Role)
             }
-            Role::ReadOnly | Role::Joining => Err(Denied::Role),
+            Role::ReadOnly | Role::Deploy | Role::Joining => Err(Denied::Role),
         }
     }
 
-    /// Checks that the client may call the machines.
-    pub(crate) fn call(&self, topic: Topic) -> Verdict {
-        let reads_logs = || {
-            let settings: Settings = self.document(SETTINGS);
-            let mut people = settings.items(&PEOPLE).into_iter();
-            people.any(|(_, it)| it.key == self.holder.public_key && it.may_read_logs())
-        };
+    /// Checks that the client may call a machine.
+    pub(crate) fn call(&self, machine: &str, topic: Topic) -> Verdict {
         match (self.holder.role, topic) {
             (Role::Admin, _) => Ok(()),
-            (Role::ReadOnly, Topic::Logs) => require(reads_logs(), Denied::NoLogs),
-            (Role::ReadOnly | Role::Worker | Role::Balancer | Role::Joining, _) => {
+            (Role::ReadOnly, Topic::Logs) => {
+                require(self.person().is_some_and(|it| it.may_read_logs()), Denied::NoLogs)
+            }
+            // The daemon of another machine may be too old to know the role.
+            (Role::Deploy, Topic::Stacks | Topic::Images) if machine == ITSELF => {
+                require(self.deployer().is_some(), Denied::NoScope)
+            }
+            (Role::ReadOnly | Role::Deploy | Role::Worker | Role::Balancer | Role::Joining, _) => {
                 Err(Denied::Role)
             }
         }
+    }
+
+    /// Returns the client with its limits, if it has the role `deploy`.
+    pub(super) fn deployer(&self) -> Option<Deployer> {
+        let person = self.person().filter(|it| it.role == Role::Deploy && !it.is_revoked)?;
+        Some(Deployer { name: self.holder.name.clone(), scope: person.scope? })
+    }
+
+    fn person(&self) -> Option<Person> {
+        let settings: Settings = self.document(SETTINGS);
+        let mut people = settings.items(&PEOPLE).into_iter().map(|(_, person)| person);
+        people.find(|person| person.key == self.holder.public_key)
     }
 
     /// Returns `true` for the balancer of a member, and of a worker whose token has `balancer=true`.
@@ -248,7 +272,7 @@ impl Rights<'_> {
             Role::ReadOnly => reads && !touches(range, KUBERNETES),
             Role::Balancer => reads && is_within(range, VULCAND),
             Role::Worker => self.prefixes(access).any(|prefix| is_within(range, &prefix)),
-            Role::Joining => false,
+            Role::Deploy | Role::Joining => false,
         };
         require(allows, Denied::Role)
     }

@@ -7,8 +7,10 @@ use crate::trust::secrets::sealed_for_balancers;
 use base::clock::Timestamp;
 use base::net::tls::{Role, RoleHolder};
 use rpc::balancers::SEAL_KEY;
+use rpc::wire::calls::{ITSELF, Topic};
 use rpc::wire::isolation::RANGE_KEY;
 use rpc::wire::prefixes::{FLEET, NETWORK, REBOOT_LOCK};
+use rpc::wire::settings::SETTINGS;
 use rpc::wire::trust::{CLIENTS, MEMBER_BALANCER, PREFIXES};
 use rpc::wire::v3::etcdserverpb as pb;
 use rpc::wire::v3::etcdserverpb::request_op::Request as Op;
@@ -403,6 +405,33 @@ fn secret_goes_only_to_the_machine_with_its_unit() {
     for role in [Role::Balancer, Role::ReadOnly, Role::Joining] {
         assert_eq!(Site::new(role).rights().read_secret("db"), Err(Denied::Role));
     }
+}
+
+#[test]
+fn role_that_deploys_calls_its_member_while_its_setting_has_a_scope() {
+    let mut site = Site::new(Role::Deploy);
+    let person = |key: &str, is_revoked| {
+        let scope = json!({"stacks": ["shop"]});
+        let value = json!({"name": "me", "role": "deploy", "key": key, "since": 1, "is_revoked": is_revoked, "scope": scope});
+        json!({"person/a": {"serial": 1, "value": value}})
+    };
+    for setting in [json!({}), person("another key", false), person("", true)] {
+        site.set(SETTINGS, &setting);
+        assert_eq!(site.rights().call(ITSELF, Topic::Stacks), Err(Denied::NoScope));
+    }
+
+    site.set(SETTINGS, &person("", false));
+    let rights = site.rights();
+    assert!(rights.deployer().unwrap().scope.has_stack("shop"));
+    assert_eq!([Topic::Stacks, Topic::Images].map(|it| rights.call(ITSELF, it)), [Ok(()); 2]);
+    assert_eq!(rights.call(ITSELF, Topic::Logs), Err(Denied::Role));
+    assert_eq!(rights.call(&"0".repeat(32), Topic::Images), Err(Denied::Role));
+
+    assert_eq!(rights.read_v2(&format!("{CLIENTS}/me")), Ok(()));
+    for path in ["/", FLEET, SETTINGS, CLIENTS, &format!("{CLIENTS}/mel"), "/_corebox/calls"] {
+        assert_eq!(rights.read_v2(path), Err(Denied::OnlyDeploys), "{path}");
+    }
+    assert_eq!(site.write(&format!("{CLIENTS}/me"), &json!({})), Err(Denied::OnlyDeploys));
 }
 
 #[test]

@@ -136,6 +136,11 @@ impl<'a> ImageRequest<'a> {
         })
     }
 
+    /// Returns `true` for a request that gives an image to the cluster, and returns no part of one.
+    pub const fn is_upload(self) -> bool {
+        matches!(self, Self::Has(_) | Self::Put(_) | Self::Keep { restored: None, .. })
+    }
+
     pub fn request(self) -> base::http::client::Request {
         let place = |to_bucket| if to_bucket { "s3" } else { "disk" };
         let (method, path) = match self {

@@ -1,6 +1,7 @@
 //! Marks and names by which the units of a stack are known.
 
 use crate::wire::UnitName;
+use crate::wire::names::short_name;
 
 pub use rpc::wire::masks::STACK_KEY;
 
@@ -20,4 +21,10 @@ pub const HELPER_PREFIX: &str = "pull.";
 /// Returns `true` for a job that prepares a deploy, and is then removed.
 pub fn is_helper(service: &UnitName) -> bool {
     service.prefix().strip_prefix(HELPER_PREFIX).is_some_and(|rest| rest.contains('.'))
+}
+
+/// Returns the key that a service has in its Compose file: `web` for `web.shop@.service`.
+pub fn service_key(unit: &str) -> &str {
+    let name = short_name(unit);
+    name.rsplit_once('.').map_or(name, |(key, _)| key)
 }

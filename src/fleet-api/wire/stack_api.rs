@@ -104,6 +104,9 @@ pub struct CommittedService {
     /// Names of the variables that have given it a value.
     #[serde(default)]
     pub variables: BTreeSet<String>,
+    /// `true` if its container has no privileges.
+    #[serde(default)]
+    pub is_confined: bool,
 }
 
 impl History {
@@ -153,6 +156,7 @@ mod tests {
     /// Adds a release of one unit, whose hash is made of this byte.
     fn release(history: &mut History, file: u8, returns_to: Option<u32>, failure: &str) {
         let service = ReleasedService {
+            is_confined: false,
             unit: "web.shop@.service".to_owned(),
             hash: UnitHash([file; 20]),
             tag: String::new(),

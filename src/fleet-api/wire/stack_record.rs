@@ -108,6 +108,9 @@ pub struct ReleasedService {
     /// Names of the variables that have given it a value.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub variables: BTreeSet<String>,
+    /// `true` if its container is known to have no privileges, so that the role `deploy` may return to it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_confined: bool,
 }
 
 /// Release that is under way.

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 /// Units of the system's daemons, without `.service`.
-pub const DAEMONS: [&str; 12] = [
+pub const DAEMONS: [&str; 13] = [
     "containerd",
     "corebox-backup",
+    "corebox-deploy",
     "corebox-trust",
     "docker",
     "etcd",

@@ -296,7 +296,7 @@ impl Daemon {
                 (way_to_store(net, config).0.net().clone(), Logs::new(registry.clone()));
             let callee =
                 Callee { keys: registry.keys(), net, machine: me.id.clone(), topic: Topic::Logs };
-            callee.answer(&tasks, move |io, rank| logs.clone().serve(io, rank));
+            callee.answer(&tasks, move |io, ring| logs.clone().serve(io, ring.rank));
         }
         let api = Arc::new(ApiHandler::new(registry.clone(), config.token_limit));
         let warning = warn_if_unavailable(view.clone(), config.etcd_servers.join(", "));

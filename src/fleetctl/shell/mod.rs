@@ -33,6 +33,8 @@ const DIRECT_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) enum ShellError {
     #[error("machine {0} has published no address")]
     NoAddress(String),
+    #[error("this needs ssh, which the role `deploy` does not have")]
+    Forbidden,
     #[error("cannot run `sh`")]
     Local(#[source] io::Error),
     #[error(transparent)]
@@ -43,16 +45,17 @@ impl Hint for ShellError {
     fn hint(&self) -> Option<String> {
         match self {
             Self::NoAddress(_) => Some("set `public_ip` in its fleet.conf".to_owned()),
-            Self::Local(_) => None,
+            Self::Forbidden | Self::Local(_) => None,
             Self::Ssh(error) => error.hint(),
         }
     }
 }
 
 /// Access to the machines.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Shells {
-    pub(crate) ssh: SshClient,
+    /// `None` for a user who may not run commands, not even on this machine.
+    pub(crate) ssh: Option<SshClient>,
     pub(crate) port: u16,
     /// Members of the store, which reach the machines that this computer does not. Empty inside a tunnel.
     pub(crate) members: Vec<Url>,
@@ -80,7 +83,7 @@ impl Shells {
         machine: &Machine,
         output: &mut Output,
     ) -> Result<Shell, ShellError> {
-        if is_here(machine) {
+        if self.is_here(machine) {
             return Ok(Shell::Here);
         }
         Ok(Shell::There(Box::new(self.connect(machine, output).await?)))
@@ -88,11 +91,11 @@ impl Shells {
 
     /// Like [`Self::open`], but fails for an unknown host key instead of asking the user.
     pub(crate) async fn open_unasked(&self, machine: &Machine) -> Result<Shell, ShellError> {
-        if is_here(machine) {
+        if self.is_here(machine) {
             return Ok(Shell::Here);
         }
         let server = self.server(machine)?;
-        Ok(Shell::There(Box::new(self.way_to(&server).await.connect(&server).await?)))
+        Ok(Shell::There(Box::new(self.way_to(&server).await?.connect(&server).await?)))
     }
 
     /// Runs a command line without input.
@@ -124,20 +127,21 @@ impl Shells {
         output: &mut Output,
     ) -> Result<Connection, ShellError> {
         let server = self.server(machine)?;
-        Ok(log_in(&self.way_to(&server).await, &server, output).await?)
+        Ok(log_in(&self.way_to(&server).await?, &server, output).await?)
     }
 
     /// Returns the client for a server. It goes through a member if this computer does not reach a private address.
-    async fn way_to(&self, server: &Server) -> SshClient {
-        let (mut client, hosts) = (self.ssh.clone(), jump_hosts(&self.members, &server.host));
+    async fn way_to(&self, server: &Server) -> Result<SshClient, ShellError> {
+        let mut client = self.ssh.clone().ok_or(ShellError::Forbidden)?;
+        let hosts = jump_hosts(&self.members, &server.host);
         let until = Some(Instant::now() + DIRECT_TIMEOUT);
         if hosts.is_empty() || dial(&*client.route, &server.host, server.port, until).await.is_ok()
         {
-            return client;
+            return Ok(client);
         }
 
         // The member only carries a connection whose host key is checked, and gets no agent. So it needs no trust.
-        let mut carrier = self.ssh.clone();
+        let mut carrier = client.clone();
         (carrier.settings.known_hosts, carrier.settings.forwards_agent) = (None, false);
         for host in hosts {
             if let Ok(member) = carrier.connect(&Server { host, port: self.port }).await {
@@ -145,7 +149,7 @@ impl Shells {
                 break;
             }
         }
-        client
+        Ok(client)
     }
 
     fn server(&self, machine: &Machine) -> Result<Server, ShellError> {
@@ -154,10 +158,10 @@ impl Shells {
         }
         Ok(Server { host: machine.primary_ip.clone(), port: self.port })
     }
-}
 
-fn is_here(machine: &Machine) -> bool {
-    Linux::default().machine_id().is_ok_and(|id| id == machine.id)
+    fn is_here(&self, machine: &Machine) -> bool {
+        self.ssh.is_some() && Linux::default().machine_id().is_ok_and(|id| id == machine.id)
+    }
 }
 
 #[expect(clippy::disallowed_methods, reason = "the program writes to the user's own streams")]

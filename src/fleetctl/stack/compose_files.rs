@@ -4,7 +4,7 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use crate::session::CommandResult;
+use crate::session::{CommandResult, Session};
 use base::cli::output::Output;
 use base::exit::Exit;
 use stacks::compose::{self, Access, FILE_BYTES_MAX, Files, Found, Known, Notes, Request};
@@ -52,12 +52,18 @@ impl Files for Disk {
     }
 }
 
-/// Prints the warnings and refusals of a translation. Fails if there is a refusal.
-pub(crate) fn tell(notes: &Notes, output: &mut Output) -> CommandResult {
-    let here = std::env::current_dir().unwrap_or_default();
+impl Session {
+    /// Prints the warnings and refusals of a translation. Fails if there is a refusal.
+    pub(crate) fn tell(&mut self, notes: &Notes) -> CommandResult {
+        tell(notes, &self.directory, &mut self.output)
+    }
+}
+
+/// The same without a cluster. Files below `here` get relative names.
+fn tell(notes: &Notes, here: &Path, output: &mut Output) -> CommandResult {
     for (kind, notes) in [("WARNING", &notes.warnings), ("Error", &notes.refusals)] {
         for mut note in notes.iter().cloned() {
-            if let Ok(short) = Path::new(&note.file).strip_prefix(&here) {
+            if let Ok(short) = Path::new(&note.file).strip_prefix(here) {
                 note.file = short.display().to_string();
             }
             output.complain(format_args!("{kind}: {note}"));
@@ -74,5 +80,7 @@ pub(crate) fn print(request: &Request, output: &mut Output) -> Exit {
         .iter()
         .map(|service| format!("# {}\n{}", service.unit, service.file.canonical()));
     output.text(units.collect::<Vec<_>>().join("\n"));
-    tell(&stack.notes, output).err().unwrap_or(Exit::Ok)
+    tell(&stack.notes, &std::env::current_dir().unwrap_or_default(), output)
+        .err()
+        .unwrap_or(Exit::Ok)
 }

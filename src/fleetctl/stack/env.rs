@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::arguments::{switch, yes};
 use crate::secret;
 use crate::session::{CommandResult, Session};
-use crate::stack::compose_files::{Disk, is_compose, tell};
+use crate::stack::compose_files::{Disk, is_compose};
 use base::cli::consent::Consent;
 use base::cli::environment;
 use base::cli::output::{Format, Listing, format_argument};
@@ -114,7 +114,7 @@ impl Session {
 
                 let (found, notes) =
                     compose::variables_in(&path, environment::with_prefix(""), &Disk);
-                tell(&notes, &mut self.output)?;
+                self.tell(&notes)?;
                 (found, Vec::new(), Some(consent))
             }
         };

@@ -7,7 +7,7 @@ use base::cli::output::{Format, Listing};
 use base::clock::Timestamp;
 use fleet_api::wire::built;
 use fleet_api::wire::events::printable;
-use fleet_api::wire::names::short_name;
+use fleet_api::wire::stack::service_key;
 use fleet_api::wire::stack_api::History;
 use fleet_api::wire::stack_record::{ReleasedService, StackRelease};
 
@@ -52,7 +52,7 @@ fn state(History { record, .. }: &History, release: &StackRelease) -> String {
 
 fn cells(Row { release, state, services }: &Row<'_>) -> Vec<String> {
     let begun = services.iter().filter_map(|ReleasedService { unit, tag, .. }| {
-        let (key, _) = short_name(unit).rsplit_once('.')?;
+        let key = service_key(unit);
         Some(format!("{key} {} ({})", release.versions.get(unit)?, built::label(tag)))
     });
     let changes = match release.returns_to {

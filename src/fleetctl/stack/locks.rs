@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -23,7 +24,8 @@ const QUEUE_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) const INTERRUPTED: Exit = Exit::Code(130);
 
 /// Conduct of a command that finds another one at work on its stack.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub(crate) enum Queue {
     Refuse,
     Wait,

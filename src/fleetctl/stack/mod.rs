@@ -11,24 +11,29 @@ pub(crate) mod compose_files;
 pub(crate) mod env;
 mod history;
 pub(crate) mod locks;
-mod origin;
+pub(crate) mod origin;
 mod reporting;
 pub(crate) mod rollback;
 pub(crate) mod safeguard;
 mod watching;
 
 use std::collections::BTreeMap;
+use std::io;
+
+use serde::{Deserialize, Serialize};
 
 use crate::arguments::WaitLimit;
+use crate::delegated::parcel::Parcel;
 use crate::session::{CommandResult, Session};
-use crate::stack::compose_files::{Disk, tell};
+use crate::stack::building::Order;
+use crate::stack::compose_files::Disk;
 use crate::stack::locks::Queue;
 use base::cli::consent::Consent;
-use fleet_api::wire::lock;
 use fleet_api::wire::service_api::Service;
+use fleet_api::wire::{built, image, lock};
 use stacks::apply::{apply, destroy};
 use stacks::changes::Difference;
-use stacks::compose::{self, Known, Request};
+use stacks::compose::{self, Access, Files, Found, Known, Request};
 use stacks::expiry::Lifetime;
 use stacks::gather::{Facts, Reach, Sources, Survey};
 use stacks::plan;
@@ -37,17 +42,38 @@ use stacks::plan;
 pub(crate) const LEAVE_DATA: &str = "Its files stay on the machine. Go on without it?";
 
 /// Extent of a `deploy`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub(crate) enum Extent {
     /// The command only shows its plan.
     PlanOnly,
     Whole,
 }
 
+/// Source of the files and the built images of a deploy.
+#[derive(Debug)]
+pub(crate) enum Supply {
+    /// This computer.
+    Local,
+    /// The client for which this member deploys.
+    Sent(Parcel),
+}
+
+impl Files for &Supply {
+    fn look(&self, path: &str) -> io::Result<Found> {
+        if let Supply::Sent(parcel) = self { parcel.look(path) } else { Disk.look(path) }
+    }
+
+    fn access(&self, path: &str) -> Option<Access> {
+        if let Supply::Sent(parcel) = self { parcel.access(path) } else { Disk.access(path) }
+    }
+}
+
 /// Options of `deploy` for a stack.
 #[derive(Debug)]
 pub(crate) struct StackDeploy {
     pub(crate) request: Request,
+    pub(crate) supply: Supply,
     pub(crate) extent: Extent,
     pub(crate) consent: Consent,
     pub(crate) reach: Reach,
@@ -60,8 +86,9 @@ pub(crate) struct StackDeploy {
 
 impl Session {
     pub(crate) async fn deploy_stack(&mut self, deploy: StackDeploy) -> CommandResult {
-        let sources = Sources::new(Disk);
+        let sources = Sources::new(&deploy.supply);
         let name = self.told(sources.name(&deploy.request))?;
+        self.permit(&name)?;
         self.services().await?;
 
         let work = async |session: &mut Self| {
@@ -72,7 +99,7 @@ impl Session {
 
     async fn deploy_alone(
         &mut self,
-        (name, sources): (&str, &Sources<Disk>),
+        (name, sources): (&str, &Sources<&Supply>),
         deploy: &StackDeploy,
     ) -> CommandResult {
         let cluster = self.cluster();
@@ -115,7 +142,7 @@ impl Session {
     async fn gather(
         &mut self,
         name: &str,
-        sources: &Sources<Disk>,
+        sources: &Sources<&Supply>,
         deploy: &StackDeploy,
     ) -> CommandResult<Facts> {
         let cluster = self.cluster();
@@ -123,14 +150,43 @@ impl Session {
             Survey::of(&cluster, name, (sources, &deploy.request), deploy.reach, self).await;
         let mut survey = self.told(survey)?;
         if deploy.extent == Extent::Whole {
-            Box::pin(self.build(&mut survey)).await?;
+            survey.known.built = Box::pin(self.built_images(&survey, &deploy.supply)).await?;
         }
 
         let facts = survey.find_images(&cluster, sources, self).await;
         let mut facts = self.told(facts)?;
-        tell(&facts.stack.notes, &mut self.output)?;
-        facts.origin = origin::of(&deploy.request).await;
+        self.tell(&facts.stack.notes)?;
+        facts.origin = match &deploy.supply {
+            Supply::Local => origin::of(&deploy.request).await,
+            Supply::Sent(parcel) => parcel.origin(),
+        };
         Ok(facts)
+    }
+
+    /// Returns the names of the images that are built, by the keys of their services.
+    async fn built_images(
+        &mut self,
+        Survey { stack, state, pulled_at, .. }: &Survey,
+        supply: &Supply,
+    ) -> CommandResult<BTreeMap<String, String>> {
+        let orders = stack.services.iter().filter_map(|service| {
+            let deployed = state.file(service).and_then(image::named_in).and_then(built::digest_in);
+            Some(Order { key: &service.key, build: service.build.as_ref()?, deployed })
+        });
+        let Supply::Sent(parcel) = supply else {
+            return self.build(orders.collect(), pulled_at.is_some()).await;
+        };
+
+        let sent = |Order { key, build, .. }| {
+            let name = parcel.image(key, build).ok_or_else(|| {
+                self.refuse(format_args!(
+                    "Error building {key}: its `build` uses a variable of the cluster, which this context is not \
+                     given\nhint: set that variable here too"
+                ))
+            })?;
+            Ok((key.to_owned(), name))
+        };
+        orders.map(sent).collect()
     }
 
     /// Refuses what would fail halfway. Returns what changes, by unit.
@@ -140,6 +196,10 @@ impl Session {
         consent: Consent,
     ) -> CommandResult<BTreeMap<&'a str, Difference>> {
         let cluster = self.cluster();
+        if let Some(scope) = &self.scope {
+            let confined = facts.confine(&cluster, scope).await;
+            self.told(confined)?;
+        }
         let checked = facts.check(&cluster, self).await;
         self.told(checked)?;
 
@@ -200,7 +260,7 @@ impl Session {
         let stack = compose::translate(request, &Known::default(), &Disk);
         // Only the name matters.
         if stack.name.is_empty() {
-            return tell(&stack.notes, &mut self.output);
+            return self.tell(&stack.notes);
         }
         self.destroy_named_stack(&stack.name).await
     }

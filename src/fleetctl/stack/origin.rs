@@ -10,7 +10,7 @@ use stacks::compose::Request;
 
 const GIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) async fn of(request: &Request) -> Option<Origin> {
+pub(crate) async fn of(request: &Request) -> Option<Origin> {
     let directory = Path::new(request.paths.first()?).parent()?.canonicalize().ok()?;
     let Some(root) = directory.ancestors().find(|above| above.join(".git").exists()) else {
         return Some(Origin {

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use crate::arguments::WaitLimit;
 use crate::session::{CommandResult, Session, fail_with};
-use crate::stack::compose_files::tell;
 use crate::stack::other_losses;
 use base::exit::Exit;
 use fleet_api::wire::service::SECTION;
@@ -39,7 +38,7 @@ impl Observer for Session {
 
     fn fail(&mut self, error: StackError) -> Exit {
         if let StackError::File(notes) = &error {
-            return tell(notes, &mut self.output).err().unwrap_or(Exit::Failure);
+            return self.tell(notes).err().unwrap_or(Exit::Failure);
         }
         fail_with(&error, &mut self.output)
     }

@@ -1,5 +1,7 @@
 //! Commands that run on the machine of a unit: `status`, `journal`, `ssh`, and `restart` of a global unit.
 
+use serde::{Deserialize, Serialize};
+
 use crate::columns::{Ids, is_global, machine_label};
 use crate::services::replaced::Wanted;
 use crate::session::{CommandResult, Session};
@@ -27,7 +29,8 @@ pub(crate) enum Target {
 }
 
 /// Options for reading a journal.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub(crate) struct JournalOptions {
     /// Number of the last lines; `None` for all.
     pub(crate) lines: Option<u32>,
@@ -184,7 +187,9 @@ impl Session {
         };
         let found = find(target, &machines, unit.as_ref());
         let machine = found.map_err(|why| self.refuse(format_args!("Unable to proceed: {why}")))?;
-        self.shells.ssh.settings.forwards_agent = forwards_agent;
+        if let Some(ssh) = &mut self.shells.ssh {
+            ssh.settings.forwards_agent = forwards_agent;
+        }
         let ended = self.shells.attach(machine, line, Tty::of_process(), &mut self.output).await;
         succeeded(ended.map_err(|error| self.failed("Failed building SSH client", &error))?)
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::wire::scope::Scope;
 use crate::wire::trust::{API, is_machine_id};
 
 /// Directory with the last [`Ring`] of each machine and topic.
@@ -26,6 +27,8 @@ pub enum Topic {
     Logs,
     /// Uploads of built images.
     Images,
+    /// Commands that a member runs for the role `deploy`.
+    Stacks,
 }
 
 /// Value of a key in [`CALLS`].
@@ -35,6 +38,17 @@ pub struct Ring {
     /// Client URLs of the member at which the caller waits.
     pub urls: Vec<String>,
     pub rank: Rank,
+    /// The caller, if it has the role `deploy`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deployer: Option<Deployer>,
+}
+
+/// Caller with the role `deploy`, as the member knows it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Deployer {
+    /// Name in its certificate.
+    pub name: String,
+    pub scope: Scope,
 }
 
 /// Kind of a caller. Each has its own limits, so that readers cannot crowd admins out.
@@ -58,6 +72,7 @@ impl Topic {
         match self {
             Self::Logs => "logs",
             Self::Images => "images",
+            Self::Stacks => "stacks",
         }
     }
 
@@ -71,8 +86,8 @@ impl<'a> CallRoute<'a> {
     pub fn parse(path: &'a str) -> Option<Self> {
         match path.strip_prefix(API)?.split('/').collect::<Vec<_>>()[..] {
             ["calls", machine, word] if machine == ITSELF || is_machine_id(machine) => {
-                let topic =
-                    [Topic::Logs, Topic::Images].into_iter().find(|it| it.word() == word)?;
+                let all = [Topic::Logs, Topic::Images, Topic::Stacks];
+                let topic = all.into_iter().find(|it| it.word() == word)?;
                 Some(Self::Call { machine, topic })
             }
             ["answers", id] => Some(Self::Answer { id }),

@@ -13,6 +13,7 @@ pub mod peer_urls;
 pub mod prefixes;
 pub mod recovery;
 pub mod report;
+pub mod scope;
 pub mod semaphore;
 pub mod services;
 pub mod settings;

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::wire::firewall::FirewallSetting;
+use crate::wire::scope::Scope;
 use base::clock::Timestamp;
 use base::net::tls::Role;
 use base::sha256::Sha256;
@@ -173,6 +174,9 @@ pub struct Person {
     /// `true` if a person who only reads may read logs too.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reads_logs: bool,
+    /// Limits of the role `deploy`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scope: Option<Scope>,
     /// [`Client::author`](crate::wire::trust::Client::author).
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub author: String,

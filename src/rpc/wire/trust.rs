@@ -284,7 +284,7 @@ impl Client {
     /// Returns `true` if a person shows the certificate of the last rotation for the first time.
     pub fn is_refreshed_by(&self, holder: &RoleHolder) -> bool {
         let renewed = || Holder::parse(self.renewed.as_ref()?.certificates.get(&holder.role)?).ok();
-        matches!(holder.role, Role::Admin | Role::ReadOnly)
+        holder.role.is_of_person()
             && self.renewal != Some(Renewal::Taken)
             && renewed().is_some_and(|own| own.issuer == holder.issuer)
     }
@@ -294,7 +294,7 @@ impl Client {
         match self.keys.keys().collect::<Vec<_>>()[..] {
             [Role::Worker, Role::Balancer] => is_machine_id(name),
             [Role::Worker] => is_machine_id(name) && self.is_rebuilt,
-            [Role::Admin | Role::ReadOnly] => !is_machine_id(name) && !is_of_secret(name),
+            [role] if role.is_of_person() => !is_machine_id(name) && !is_of_secret(name),
             _ => false,
         }
     }
@@ -461,6 +461,7 @@ pub struct NewPerson {
 /// State of one member.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a key of the format")]
 pub struct MemberStatus {
     /// Its id, in hexadecimal digits.
     pub member: String,
@@ -481,6 +482,8 @@ pub struct MemberStatus {
     pub cluster: Option<ClusterIdentity>,
     /// `true` if the cluster may have lost records, since it comes from a recovery or a backup.
     pub is_restored: bool,
+    /// `true` if it knows the role `deploy`.
+    pub deploys: bool,
 }
 
 /// File `trust.json` of a member: the parts of the cluster's secret that the store needs.

@@ -38,6 +38,13 @@ pub(super) fn context_of(service: &Item) -> Result<Option<String>, Note> {
     }))
 }
 
+/// Returns the way to build a service, if it is built.
+pub(super) fn of(context: &Context<'_>, key: &str, service: &Item) -> Option<Build> {
+    let mut draft = Draft { key: key.to_owned(), ..Draft::default() };
+    add_image(&mut draft, context, service, &mut Notes::default()).ok()?;
+    draft.build
+}
+
 /// Sets the image of a service, and the way to build it.
 pub(super) fn add_image(
     draft: &mut Draft,

@@ -12,7 +12,9 @@ use crate::compose::private::{Private, public_variables};
 use crate::compose::project::Project;
 use crate::compose::tree::Item;
 use crate::compose::variables::Asked;
-use crate::compose::{Build, EXTERNAL_KEY, Known, Note, Request, Secret, Service, networks};
+use crate::compose::{
+    Build, EXTERNAL_KEY, Known, Note, Request, Secret, Service, networks, privileges,
+};
 use base::docker::image_name::registry_of;
 pub(super) use base::docker::run_line::DOCKER;
 use base::route::Route;
@@ -116,6 +118,8 @@ pub(super) struct Draft {
     pub(super) image: String,
     pub(super) pull_policy: String,
     pub(super) build: Option<Build>,
+    /// `true` if another service of the stack builds its image.
+    pub(super) is_built_by_other: bool,
     pub(super) unbuilt: Option<Note>,
     /// Flags of `docker run`, as words of a unit.
     pub(super) flags: Vec<String>,
@@ -153,6 +157,7 @@ pub(super) struct Draft {
     pub(super) external: BTreeSet<String>,
     pub(super) shared: BTreeSet<String>,
     pub(super) variables: Asked,
+    pub(super) privileges: BTreeSet<Note>,
     pub(super) lacks_env_file: bool,
     pub(super) kept: BTreeMap<String, String>,
     pub(super) rescued: BTreeMap<String, String>,
@@ -209,6 +214,12 @@ impl Draft {
         self.options.push((key.to_owned(), value.to_string()));
     }
 
+    /// Notes that the role `deploy` may not use a key. `what` follows "may not".
+    pub(super) fn needs_admin(&mut self, place: &Note, what: impl std::fmt::Display) {
+        let text = format!("the role `deploy` may not {what}");
+        self.privileges.insert(Note { text, ..place.clone() });
+    }
+
     pub(super) fn has(&self, key: &str) -> bool {
         self.options.iter().any(|(own, _)| own == key)
     }
@@ -251,6 +262,8 @@ impl Draft {
         context: &Context<'_>,
         item: &'a Item,
     ) -> Result<Finished<'a>, Note> {
+        privileges::add(&mut self, item);
+
         let name = context.name_of(&self.key);
         let end = if self.kind == Kind::Global { "" } else { "@" };
         let mut lines = head(context, &self.key);
@@ -296,6 +309,7 @@ impl Draft {
             shared: &self.shared & &self.data,
             variables: self.variables,
             public: public_variables(item),
+            privileges: self.privileges,
             lacks_env_file: self.lacks_env_file,
             kept: self.kept,
             rescued: self.rescued,

@@ -240,6 +240,10 @@ pub(super) fn add_environment(
             );
         } else if !value.contains(['\n', '\r']) {
             _ = writeln!(lines, "{name}={value}");
+        } else if context.request.is_confined {
+            // The client of Docker runs as root, and would obey a variable such as `PATH`.
+            draft.flag("-e", &format!("{name}={value}"));
+            draft.mark_private("-e", &format!("{name}="), &value);
         } else if is_identifier {
             // Docker's files have no way to write a line break.
             _ = writeln!(script, "export {name}={}", quoted(&value));

@@ -140,6 +140,9 @@ pub(super) fn settle(draft: &mut Draft, context: &Context<'_>, service: &Item, n
                 String::new()
             }
             Fate::Inside { outer, part } => {
+                // The container could replace that directory by a link.
+                let what = format!("keep the volume `{path}` inside of another; mount one there");
+                draft.needs_admin(&place, what);
                 keep_inside(draft, context, &path, outer, &part);
                 part
             }

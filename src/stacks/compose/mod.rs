@@ -29,6 +29,7 @@ mod peers;
 mod placement;
 mod ports;
 mod private;
+mod privileges;
 mod project;
 mod restart;
 mod service;
@@ -44,8 +45,11 @@ pub mod variables;
 use std::collections::{BTreeMap, BTreeSet};
 use std::{fmt, io};
 
+use serde::{Deserialize, Serialize};
+
 pub use draft::versioned_secret;
 use fleet_api::wire::backups::Policy;
+use fleet_api::wire::stack::service_key;
 use fleet_api::wire::{UnitFile, UnitName, image};
 pub use networks::{Deployed as DeployedNetwork, EXTERNAL_KEY};
 pub use private::is_part_of_unit;
@@ -69,7 +73,7 @@ pub enum Found {
 }
 
 /// Owner and mode of a file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Access {
     pub uid: u32,
     pub gid: u32,
@@ -87,7 +91,8 @@ pub trait Files {
 }
 
 /// Wishes of the user for a translation.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Request {
     /// Absolute paths of the Compose files. Later ones change earlier ones.
     pub paths: Vec<String>,
@@ -101,6 +106,7 @@ pub struct Request {
     /// Variables of the shell.
     pub variables: BTreeMap<String, String>,
     /// Variables that the cluster keeps for the stack. Those of the shell and the files win.
+    #[serde(skip)]
     pub stored: BTreeMap<String, String>,
     /// `HOST/PREFIX` for the images that are built. Without it the cluster keeps them.
     pub registry: Option<String>,
@@ -111,7 +117,11 @@ pub struct Request {
     /// `true` if its containers reach only their networks. Without a choice they do if one has only internal networks.
     pub isolates: Option<bool>,
     /// `true` if the units are only shown, and without the values from outside of the files.
+    #[serde(skip)]
     pub masks: bool,
+    /// `true` if a service with [privileges](Service::privileges) is refused.
+    #[serde(skip)]
+    pub is_confined: bool,
 }
 
 /// Facts of the cluster for a translation. The default is that of a `--dry-run`, which asks none.
@@ -211,6 +221,8 @@ pub struct Stack {
     pub has_named_networks: bool,
     /// Variables of the cluster that have another value here, and that a service asks for.
     pub overridden: BTreeSet<String>,
+    /// Builds of the services that are asked for, by their keys, also if other keys are refused.
+    pub builds: BTreeMap<String, Build>,
     /// Settings of `x-backup`.
     pub backup: Option<Policy>,
     pub notes: Notes,
@@ -245,6 +257,8 @@ pub struct Service {
     pub variables: variables::Asked,
     /// Those whose values stand in its unit.
     pub public: BTreeSet<String>,
+    /// Its keys that reach beyond its container, and that the role `deploy` may not use.
+    pub privileges: BTreeSet<Note>,
     /// `true` if an `env_file` is empty, or is missing and not required.
     pub lacks_env_file: bool,
     /// Volumes that keep a `VOLUME` of the image or a volume without a name, by their paths in the container.
@@ -260,9 +274,8 @@ pub struct Service {
 impl Service {
     /// Returns the service of a unit that has been deployed before. The cluster has all that it needs.
     pub fn deployed(unit: UnitName, file: UnitFile) -> Self {
-        let prefix = unit.prefix();
         Self {
-            key: prefix.rsplit_once('.').map_or(prefix, |(key, _)| key).to_owned(),
+            key: service_key(unit.as_str()).to_owned(),
             image: image::named_in(&file).unwrap_or_default().to_owned(),
             unit,
             file,
@@ -277,6 +290,7 @@ impl Service {
             shared: BTreeSet::new(),
             variables: BTreeMap::new(),
             public: BTreeSet::new(),
+            privileges: BTreeSet::new(),
             lacks_env_file: false,
             kept: BTreeMap::new(),
             rescued: BTreeMap::new(),

@@ -92,6 +92,11 @@ impl<'a> Mounts<'a> {
         }
 
         let volume = parse(item)?;
+        // It may become a part of `--mount`.
+        if volume.target.contains([',', '"']) {
+            self.draft.needs_admin(&item.note(""), "mount at a path with a comma or a quote");
+        }
+
         // `${PWD}` gives an absolute path of the user's own machine.
         let scopes = [&self.context.project.scope, &item.scope];
         let is_own = item.is_private
@@ -183,6 +188,8 @@ impl<'a> Mounts<'a> {
         volume: &Volume<'_>,
         notes: &mut Notes,
     ) -> Result<Option<String>, Note> {
+        self.draft.needs_admin(&options.note(""), "give a volume options");
+
         let is_elsewhere =
             matches!(options.text_of("type")?, Some("nfs" | "nfs4" | "cifs" | "tmpfs"));
         let is_bind =
@@ -234,6 +241,7 @@ impl<'a> Mounts<'a> {
     ) -> Result<Backing, Note> {
         let path = go_path::clean(volume.source);
         self.draft.flag("-v", &format!("{path}{}", volume.end()));
+        self.draft.needs_admin(&item.note(""), "mount a path of the machine");
         host_paths::warn_if_personal(&path, item, notes);
         let is_read_only = volume.options.contains(&"ro");
         if volume.must_exist {

@@ -65,6 +65,8 @@ pub(super) fn publish(draft: &mut Draft, item: &Item, notes: &mut Notes) -> Resu
     if range(outer).is_some_and(|ports| !ports.contains(&0)) {
         draft.set("Publish", format_args!("{outer}{end}"));
         draft.mappings.insert(format!("{outer}{end}"), mapping);
+    } else if outer.contains('-') {
+        draft.needs_admin(&item.note(""), "publish a range that begins with 0");
     }
     Ok(())
 }

@@ -10,8 +10,8 @@ use crate::compose::mounts::fence_shares;
 use crate::compose::project::{PROJECT_NAME, Project, directory_of};
 use crate::compose::tree::{Item, Scope, Value};
 use crate::compose::{
-    Files, Known, Note, Notes, Request, Service, Stack, backup, image_volumes, imports, networks,
-    peers, restart, service, traefik,
+    Files, Known, Note, Notes, Request, Service, Stack, backup, build, image_volumes, imports,
+    networks, peers, restart, service, traefik,
 };
 use fleet_api::wire::service::is_dns_name;
 
@@ -80,8 +80,14 @@ fn fill(
     }
     stack.inactive = inactive.iter().map(|key| context.name_of(key)).collect();
 
+    let is_asked = |key: &str| request.only.is_empty() || request.only.iter().any(|own| own == key);
+    let asked = active.iter().filter(|(key, _)| is_asked(key));
+    let build = |(&key, item): (&&str, &&Item)| Some((key.into(), build::of(&context, key, item)?));
+    stack.builds = asked.filter_map(build).collect();
+
     let is_closed = || active.values().any(|service| networks::is_closed(&root, service));
-    let is_isolated = request.isolates.or(known.isolates).unwrap_or_else(is_closed);
+    let chosen = request.isolates.or(known.isolates);
+    let is_isolated = chosen.unwrap_or_else(|| request.is_confined || is_closed());
     let context = Context { is_isolated, ..context };
     let defined = root.get("networks");
     let mut all = defined.and_then(|all| all.entries().ok()).into_iter().flatten();
@@ -114,8 +120,7 @@ fn fill(
         stack.backup = backup::read(&root, &stack.name, &stack.services)?;
     }
 
-    let is_left = |it: &mut Service| !request.only.is_empty() && !request.only.contains(&it.key);
-    for left in stack.services.extract_if(.., is_left).collect::<Vec<_>>() {
+    for left in stack.services.extract_if(.., |it| !is_asked(&it.key)).collect::<Vec<_>>() {
         let has_image = |it: &&Service| it.image == left.image;
         let mut users = stack.services.iter().filter(has_image);
         if let Some(user) = users
@@ -130,6 +135,9 @@ fn fill(
         stack.inactive.insert(left.unit.prefix().to_owned());
     }
     stack.overridden.retain(|name| stack.services.iter().any(|it| it.variables.contains_key(name)));
+    if request.is_confined {
+        notes.refusals.extend(stack.services.iter().flat_map(|it| it.privileges.clone()));
+    }
     Ok(())
 }
 
@@ -289,6 +297,7 @@ fn share_images(drafts: &mut Drafts<'_>, stack: &str) {
     for (draft, item) in drafts.values_mut().filter(|(draft, _)| draft.build.is_none()) {
         if let Some(image) = named(item).and_then(|name| built.get(&name)) {
             draft.image.clone_from(image);
+            draft.is_built_by_other = true;
         }
     }
 }

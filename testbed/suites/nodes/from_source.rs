@@ -144,6 +144,7 @@ fn project_runs_from_its_dockerfile_and_its_logs_need_no_ssh() {
         );
     });
     steps.step("only those who may read logs do", || readers(&site));
+    steps.step("a CI job builds and deploys with the role for that", || ci_job(&site));
     steps.step("a worker pulls only its own images", || doors(&site));
     steps.step("a machine is lost while the laptop is off", || {
         site.0.cluster.remove(LAPTOP);
@@ -156,6 +157,7 @@ fn project_runs_from_its_dockerfile_and_its_logs_need_no_ssh() {
         site.until("corebox ps web.app | grep 'node4.*healthy'");
         site.serves(2, "one");
         site.until("corebox logs app 2>&1 | grep 'no logs from node1, which is lost'");
+        site.until("corebox ps --context ci web.app | grep 'node4.*healthy'");
     });
 }
 
@@ -227,6 +229,39 @@ fn readers(site: &Site) {
 
     site.run("corebox access revoke reader");
     site.until("grep 'is revoked' followed && grep -x 'exit 1' followed");
+}
+
+fn ci_job(site: &Site) {
+    let add = "corebox access add ci --role deploy --stack app --host app.example";
+    let context = site.run(&format!("{add} | tee ci.json"));
+    site.run("corebox context import ci ci.json; corebox context use shop; corebox env set --name app KEY=hidden");
+    site.develop(&format!("echo {} | corebox context import ci", quoted(&context)));
+
+    assert_eq!(site.deploy("ci").matches("Building").count(), 1);
+    site.serves(1, "ci");
+    assert!(site.develop("corebox logs web").contains("serving ci"));
+    assert!(site.develop("corebox rollback; corebox history").contains(" ci ("));
+    site.refused(
+        "sed 's/build: ./build: {args: [KEY]}/' compose.yaml > bad.yaml; corebox deploy bad.yaml",
+        "uses a variable of the cluster",
+    );
+    site.refused("corebox env list --show-secrets", "may not do this");
+    site.refused("corebox secret list", "may not do this");
+
+    let request = format!(
+        "GET /corebox/v1/calls/self/images HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: a\r\n\r\n\
+         GET /images/{0}/{0} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n",
+        site.image_of("web")
+    );
+    let client = format!(
+        "openssl s_client -quiet -cert cert.pem -key key.pem -connect {}:2379",
+        Net::address(1)
+    );
+    let script = format!(
+        "cd ~/.config/corebox/contexts/ci; printf %s {} | timeout 60 {client} || true",
+        quoted(&request)
+    );
+    assert!(site.develop(&script).contains("this context only sends images"));
 }
 
 fn doors(site: &Site) {

@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 
 use crate::manifest::Manifest;
+use base::docker::run_line::Mount;
 use fleet_api::client::holdings::Holding;
 use fleet_api::wire::data::STACKS;
+use fleet_api::wire::stack::service_key;
 use fleet_api::wire::{UnitFile, UnitName};
 
 /// Returns the names in `target` by those in the backup of `source`.
@@ -48,13 +50,9 @@ fn renamed(name: &str, source: &str, target: &str) -> Option<String> {
 
 /// Returns the sources of a unit's mounts, each by the key of its service and the path in the container.
 fn mounts(unit: &UnitName, file: &UnitFile) -> Vec<((String, String), String)> {
-    let key = unit.prefix().rsplit_once('.').map_or_default(|(key, _)| key);
-    let mount = |word: &str| {
-        let mut parts = word.trim_matches('"').split(':').map(str::to_owned);
-        let (source, path) = (parts.next()?, parts.next()?);
-        Some(((key.to_owned(), path), source))
-    };
-    file.run_line().map_or_default(|run| run.values(&["-v"]).filter_map(mount).collect())
+    let place = |mount: Mount<'_>| (service_key(unit.as_str()).to_owned(), mount.target.to_owned());
+    let each = file.run_line().map_or_default(|run| Vec::from_iter(run.mounts()));
+    each.into_iter().map(|mount| (place(mount), mount.source.to_owned())).collect()
 }
 
 #[cfg(test)]

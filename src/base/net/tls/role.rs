@@ -24,6 +24,8 @@ pub enum Role {
     Admin,
     /// A person who only reads.
     ReadOnly,
+    /// A person or a CI job for whom a member deploys some stacks.
+    Deploy,
     /// A machine that has joined by a token.
     Worker,
     /// vulcand.
@@ -33,12 +35,17 @@ pub enum Role {
 }
 
 impl Role {
+    /// Returns `true` for the roles of people and CI jobs.
+    pub const fn is_of_person(self) -> bool {
+        matches!(self, Self::Admin | Self::ReadOnly | Self::Deploy)
+    }
+
     pub(super) fn organization(self) -> String {
         format!("corebox:{self}")
     }
 
     pub(super) fn of_organization(name: &str) -> Option<Self> {
-        let all = [Self::Admin, Self::ReadOnly, Self::Worker, Self::Balancer];
+        let all = [Self::Admin, Self::ReadOnly, Self::Deploy, Self::Worker, Self::Balancer];
         all.into_iter().find(|role| role.organization() == name)
     }
 }
@@ -48,6 +55,7 @@ impl fmt::Display for Role {
         f.write_str(match self {
             Self::Admin => "admin",
             Self::ReadOnly => "read-only",
+            Self::Deploy => "deploy",
             Self::Worker => "worker",
             Self::Balancer => "balancer",
             Self::Joining => "joining",

@@ -147,9 +147,12 @@ impl Service {
         let code = match denied {
             Denied::NoQuorum => return Some(self.raft_error("request timed out")),
             Denied::Conflict => Code::TestFailed,
-            Denied::Role | Denied::NotGranted | Denied::NoLogs | Denied::Value(_) => {
-                Code::Unauthorized
-            }
+            Denied::Role
+            | Denied::NotGranted
+            | Denied::NoLogs
+            | Denied::NoScope
+            | Denied::OnlyDeploys
+            | Denied::Value(_) => Code::Unauthorized,
         };
         let cause = format!("{key} is refused to the {} {}: {denied}", holder.role, holder.name);
         Some(self.refuse(&Refusal { code, cause, index: 0 }))

@@ -7,7 +7,7 @@ use crate::daemon::cluster::Cluster;
 use crate::daemon::job::Unit;
 use crate::daemon::services::Service;
 use crate::daemon::services::releases::{Refusal, check_idle};
-use crate::daemon::stacks::history::{self, released, with_variables};
+use crate::daemon::stacks::history::{self, released, with_earlier_facts};
 use crate::daemon::stacks::promises;
 use fleet_api::wire::JobState;
 use fleet_api::wire::stack_api::{Commit, History};
@@ -170,10 +170,12 @@ fn contents(
     let shared = earlier.chain(&request.shared).cloned().collect();
 
     let service = |unit: &Unit| match named(unit) {
-        Some(own) => {
-            ReleasedService { variables: own.variables.clone(), ..released(cluster, unit) }
-        }
-        None => with_variables(released(cluster, unit), history),
+        Some(own) => ReleasedService {
+            variables: own.variables.clone(),
+            is_confined: own.is_confined,
+            ..released(cluster, unit)
+        },
+        None => with_earlier_facts(released(cluster, unit), history),
     };
     Contents { services: units.into_iter().map(service).collect(), shared }
 }
@@ -226,7 +228,11 @@ fn keep_fallbacks(cluster: &Cluster, history: &mut History, changes: &[UnitChang
         if let Some(unit) = fallback_of(texts, &service.unit).filter(|_| changes.iter().any(is_old))
         {
             let variables = std::mem::take(&mut service.variables);
-            *service = ReleasedService { variables, ..released(cluster, unit) };
+            *service = ReleasedService {
+                variables,
+                is_confined: service.is_confined,
+                ..released(cluster, unit)
+            };
         }
     }
 

@@ -24,6 +24,7 @@ pub fn released(cluster: &Cluster, unit: &Unit) -> ReleasedService {
         image: pin.map(|pin| Pin { spare: String::new(), ..pin.clone() }),
         secrets: unit.requirements.secrets.clone(),
         variables: BTreeSet::new(),
+        is_confined: false,
     }
 }
 
@@ -129,19 +130,21 @@ fn found(
     let mut units: Vec<_> = versions.iter().filter_map(unit).collect();
     sort(&mut units);
 
-    let services = units.into_iter().map(|unit| with_variables(released(cluster, unit), history));
+    let services =
+        units.into_iter().map(|unit| with_earlier_facts(released(cluster, unit), history));
     let contents = Contents { services: services.collect(), shared: history.record.shared.clone() };
     let own = versions.iter().filter(|(_, version)| version.time == time);
     let versions = own.map(|(name, version)| (name.clone(), version.number)).collect();
     (StackRelease { time, versions, ..StackRelease::default() }, contents)
 }
 
-/// Gives a service the variables that its version had in an earlier release.
-pub fn with_variables(mut service: ReleasedService, history: &History) -> ReleasedService {
+/// Gives a service the facts about its Compose file that an earlier release has for its version.
+pub fn with_earlier_facts(mut service: ReleasedService, history: &History) -> ReleasedService {
     let releases = history.record.releases.iter().rev();
     let mut earlier = releases.filter_map(|it| history.contents_of(it)?.service(&service.unit));
     if let Some(same) = earlier.find(|earlier| earlier.hash == service.hash) {
         service.variables.clone_from(&same.variables);
+        service.is_confined = same.is_confined;
     }
     service
 }

@@ -6,6 +6,7 @@ use std::path::Path;
 use crate::daemon::cluster::Cluster;
 use crate::daemon::job::Unit;
 use crate::daemon::services::Service;
+use base::docker::run_line::Mount;
 use fleet_api::wire::data::overlaps;
 
 /// Returns the data that a unit mounts for writing. `Data=` also has what it only reads, or only stays with.
@@ -21,12 +22,10 @@ fn written(unit: &Unit) -> Vec<String> {
         line.split_whitespace().find_map(|word| word.trim_matches('"').strip_prefix("device="))
     };
 
-    let writable = run.values(&["-v"]).filter_map(|mount| {
-        let mut parts = mount.trim_matches('"').split(':');
-        let (source, options) = (parts.next()?, parts.nth(1).unwrap_or_default());
-        let is_read_only = options.split(',').any(|option| option == "ro");
-        (!is_read_only).then(|| unit.name.with_instance(1).expand(device(source).unwrap_or(source)))
-    });
+    let writable =
+        run.mounts().filter(|mount| !mount.is_read_only).map(|Mount { source, .. }| {
+            unit.name.with_instance(1).expand(device(source).unwrap_or(source))
+        });
     writable.filter(|source| unit.data().any(|name| Path::new(name) == Path::new(source))).collect()
 }
 

@@ -50,7 +50,7 @@ impl Hint for BuildError {
 }
 
 /// Image in the store of the program that has built it.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Built<'a> {
     program: &'static str,
     repository: &'a str,

@@ -18,73 +18,89 @@ use base::exit::chain;
 use builder::Built;
 use fleet_api::wire::backups::size;
 use fleet_api::wire::built::{self, ALGORITHM};
-use fleet_api::wire::image;
 use rpc::calls::Caller;
 use rpc::wire::calls::Topic;
 use stacks::cluster::Vault;
-use stacks::compose::Service;
-use stacks::gather::Survey;
-use stacks::state::ClusterState;
+use stacks::compose::Build;
 use upload::{Tally, Upload, UploadError};
 
 /// Attempts at one member whose connection breaks after it has taken a part of the image.
 const ATTEMPTS_MAX: usize = 3;
 
+/// Image that a deploy builds.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Order<'a> {
+    /// Key of its service.
+    pub(crate) key: &'a str,
+    pub(crate) build: &'a Build,
+    /// Digest of the image that the service runs, if the members keep that.
+    pub(crate) deployed: Option<&'a str>,
+}
+
+/// Returns `true` if one image serves two builds. A registry needs each under its own name.
+fn is_same(one: &Build, other: &Build) -> bool {
+    (&one.arguments, &one.variables) == (&other.arguments, &other.variables)
+        && built::is_own(&one.repository)
+}
+
 impl Session {
-    /// Builds the images, and gives the survey their names. None is sent before all are built.
-    pub(crate) async fn build(&mut self, survey: &mut Survey) -> CommandResult {
-        let Survey { known, stack, state, pulled_at, .. } = survey;
-        let pulls = pulled_at.is_some();
-        let wanted = stack.services.iter().filter_map(|it| Some((it, it.build.as_ref()?)));
+    /// Builds the images, and returns their names by their keys. None is sent before all are built. With `pulls`, the
+    /// registries are asked for newer base images.
+    pub(crate) async fn build(
+        &mut self,
+        orders: Vec<Order<'_>>,
+        pulls: bool,
+    ) -> CommandResult<BTreeMap<String, String>> {
         let caller = self.vault.as_ref().map(Vault::caller);
 
-        let mut all = Vec::new();
-        for (service, build) in wanted {
-            let key = &service.key;
+        let mut all = Vec::<(Order<'_>, Built<'_>)>::new();
+        for order @ Order { key, build, .. } in orders {
             if built::is_own(&build.repository) && caller.is_none() {
                 return Err(self.refuse(format_args!(
                     "Error building {key}: only a cluster of `corebox cluster new` keeps images\n\
                      hint: use a context, or push the image to a registry by `--registry HOST/PREFIX`"
                 )));
             }
+            if let Some((_, image)) = all.iter().find(|(other, _)| is_same(build, other.build)) {
+                all.push((order, image.clone()));
+                continue;
+            }
+
             self.output.line(format_args!("Building {key}"));
             let image = async { Built::make(builder::choose().await?, build, pulls).await }.await;
             let image =
                 image.map_err(|error| self.failed(&format!("Error building {key}"), &error))?;
-            all.push((service, &build.repository, image));
+            all.push((order, image));
         }
 
-        let mut sent = BTreeMap::new();
-        for (service, repository, image) in &all {
+        let (mut sent, mut names) = (BTreeMap::new(), BTreeMap::new());
+        for (order, image) in &all {
+            let (key, repository) = (order.key, &order.build.repository);
             let digest = match (
                 caller.as_ref().filter(|_| built::is_own(repository)),
                 sent.remove(&image.id),
             ) {
                 (Some(_), Some(digest)) => digest,
-                (Some(caller), None) => self.upload(caller, service, image, state).await?,
+                (Some(caller), None) => self.upload(caller, *order, image).await?,
                 (None, _) => {
                     let pushed = image.push().await;
-                    pushed.map_err(|error| {
-                        self.failed(&format!("Error building {}", service.key), &error)
-                    })?
+                    pushed.map_err(|error| self.failed(&format!("Error building {key}"), &error))?
                 }
             };
-            known.built.insert(service.key.clone(), format!("{repository}@{ALGORITHM}{digest}"));
+            names.insert(key.to_owned(), format!("{repository}@{ALGORITHM}{digest}"));
             sent.insert(&image.id, digest);
         }
-        Ok(())
+        Ok(names)
     }
 
     /// Returns the digest of the image, once the cluster has it.
     async fn upload(
         &mut self,
         caller: &Caller,
-        service: &Service,
+        Order { key, deployed, .. }: Order<'_>,
         image: &Built<'_>,
-        state: &ClusterState,
     ) -> CommandResult<String> {
-        let deployed = state.file(service).and_then(image::named_in).and_then(built::digest_in);
-        let (key, output, mut causes) = (&service.key, RefCell::new(&mut self.output), Vec::new());
+        let (output, mut causes) = (RefCell::new(&mut self.output), Vec::new());
         let mut sent = 0;
 
         'members: for (member, line) in caller.lines(Topic::Images) {

@@ -35,6 +35,7 @@ mod busy;
 mod commands;
 mod copies;
 mod data;
+mod delegated;
 mod digests;
 mod endings;
 mod events;

@@ -102,3 +102,17 @@ fn unit_with_private_values_stays_until_its_next_change() {
     assert!(same.services[0].secrets.is_empty() && said(&same).contains("workers can read"));
     assert!(!texts(&with_private_values(known(), "2"))[0].contains("marker"));
 }
+
+#[test]
+fn variable_with_several_lines_reaches_no_program_of_the_machine_if_confined() {
+    let input = Input(
+        Request { is_confined: true, ..Request::default() },
+        Known { salt: Some(vec![1]), ..Known::default() },
+    );
+    let file = "services: {a: {image: web, environment: [LD_PRELOAD]}}";
+    let stack = stack_of(input, &[("c.yaml", file), (".env", "LD_PRELOAD=\"/marker:\\n\"")]);
+
+    let text = &texts(&stack)[0];
+    has_all(text, &["ExecStart=/usr/bin/docker run", "\"LD_PRELOAD=${COREBOX_VALUE_1}\""]);
+    assert!(!text.contains("marker"), "{text}");
+}

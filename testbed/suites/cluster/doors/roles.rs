@@ -13,9 +13,10 @@ use super::caller::{Caller, Proof, net_of};
 use super::table::{MACHINE_CALLS, TRUST};
 use super::{Site, TO_CLIENTS, TO_MEMBER, Users, Way, check, is_refusal, prepare, requests};
 
-const ROLES: [(Role, Proof); 5] = [
+const ROLES: [(Role, Proof); 6] = [
     (Role::Admin, Proof::Certificate("admin")),
     (Role::ReadOnly, Proof::Certificate("reader")),
+    (Role::Deploy, Proof::Certificate("ci")),
     (Role::Worker, Proof::Certificate("worker")),
     (Role::Balancer, Proof::Certificate("balancer")),
     (Role::Joining, Proof::Joining),

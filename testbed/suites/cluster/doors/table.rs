@@ -40,7 +40,7 @@ impl Roles {
         match role {
             Role::Admin => true,
             Role::ReadOnly => self != Admin,
-            Role::Worker | Role::Balancer => self == All,
+            Role::Deploy | Role::Worker | Role::Balancer => self == All,
             Role::Joining => false,
         }
     }
@@ -53,15 +53,17 @@ pub(super) const TRUST: &[(Call, &[Role])] = &[
     (Call::NewToken, &[Role::Admin]),
     (Call::NewPerson, &[Role::Admin]),
     (Call::Sync, &[Role::Admin]),
-    (Call::Status, &[Role::Admin, Role::ReadOnly, Role::Worker, Role::Balancer]),
+    (Call::Status, &[Role::Admin, Role::ReadOnly, Role::Deploy, Role::Worker, Role::Balancer]),
     (Call::SetSecret, &[Role::Admin]),
     (Call::GetSecret, &[Role::Admin]),
 ];
 
-/// Calls to machines. `from_source` in the suite `nodes` has those that are put through, and readers with `--logs`.
+/// Calls to machines. `from_source` in the suite `nodes` has those that are put through, readers with `--logs`, and
+/// the role `deploy` with a scope.
 pub(super) const MACHINE_CALLS: &[(CallRoute<'_>, &[Role])] = &[
     (CallRoute::Call { machine: ITSELF, topic: Topic::Logs }, &[Role::Admin]),
     (CallRoute::Call { machine: ITSELF, topic: Topic::Images }, &[Role::Admin]),
+    (CallRoute::Call { machine: ITSELF, topic: Topic::Stacks }, &[Role::Admin]),
     (CallRoute::Answer { id: "unknown" }, &[]),
 ];
 

@@ -1,0 +1,151 @@
+//! The client with the role `deploy`: it sends its command to a member, and shows the replies.
+
+use std::io;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::{FutureExt as _, StreamExt as _, stream};
+use tokio::io::{AsyncWriteExt as _, BufReader, split};
+use tokio::time::timeout;
+
+use crate::command_line::Operation;
+use crate::connect::login;
+use crate::delegated::NEEDS_ADMIN;
+use crate::delegated::messages::{
+    ALIVE_INTERVAL, Action, COMMAND_BYTES_MAX, Command, Input, Reply, Work, line_of,
+};
+use crate::delegated::parcel::Parcel;
+use crate::session::{CommandResult, Session};
+use crate::stack::building::Order;
+use crate::stack::compose_files::Disk;
+use crate::stack::locks::{INTERRUPTED, interrupted};
+use crate::stack::{Extent, StackDeploy, origin};
+use base::exit::Exit;
+use base::net::Io;
+use base::tasks::blocking;
+use fleet_api::wire::logs::read_line;
+use rpc::wire::calls::Topic;
+use stacks::cluster::Vault;
+
+/// Signs of life that a member may miss.
+const SILENT_INTERVALS_MAX: u32 = 6;
+/// Timeout for sending a command: enough for the longest over an uplink of 1 Mbit/s.
+const SEND_TIMEOUT: Duration = Duration::from_mins(5);
+
+impl Session {
+    /// Lets a member run an operation. Returns its exit code.
+    pub(crate) async fn delegate(&mut self, operation: Operation) -> Exit {
+        let ended = async {
+            let line = self.command_for(operation).await?;
+            let caller = self.vault.as_ref().map(Vault::caller);
+            let caller =
+                caller.ok_or_else(|| self.refuse("This context needs the store's endpoints"))?;
+            let call = caller.call_any_member(Topic::Stacks).await;
+            let io =
+                call.map_err(|why| self.refuse(format_args!("Error calling a member: {why}")))?;
+
+            self.converse(io, &line).await.map_err(|why| {
+                self.refuse(format_args!(
+                    "The connection to the member has ended: {why}\n\
+                     hint: the cluster goes on with a release that has begun, and `corebox history` shows it"
+                ))
+            })
+        };
+        Box::pin(ended).await.unwrap_or_else(|exit| exit)
+    }
+
+    /// Returns the line with the [`Command`].
+    #[expect(clippy::wildcard_enum_match_arm, reason = "a new operation needs an admin")]
+    pub(crate) async fn command_for(&mut self, operation: Operation) -> CommandResult<String> {
+        let work = match operation {
+            Operation::DeployStack(deploy) => Some(self.pack(*deploy).await?),
+            Operation::OnSubject(subject, verb) => {
+                Action::of(verb).map(|it| Work::OnSubject(subject, it))
+            }
+            _ => None,
+        };
+        let work = work.ok_or_else(|| self.refuse(NEEDS_ADMIN))?;
+
+        let line = line_of(&Command {
+            work,
+            login: login(),
+            directory: self.directory.to_string_lossy().into_owned(),
+            columns: self.output.columns(),
+            can_ask: self.output.keyboard().is_some(),
+        });
+        if line.len() > COMMAND_BYTES_MAX {
+            return Err(self.refuse("Error deploying: the files of a stack have at most 24 MiB"));
+        }
+        Ok(line)
+    }
+
+    async fn pack(&mut self, deploy: StackDeploy) -> CommandResult<Work> {
+        let (mut parcel, mut stack) = Parcel::of(&deploy.request, &Disk);
+        if stack.name.is_empty() {
+            self.tell(&stack.notes)?;
+        }
+        if deploy.extent == Extent::PlanOnly {
+            stack.builds.clear();
+        }
+
+        let orders = stack.builds.iter().map(|(key, build)| Order { key, build, deployed: None });
+        let pulls = deploy.request.stamp.is_some();
+        for (key, name) in self.build(orders.collect(), pulls).await? {
+            parcel.add_image(key.clone(), &stack.builds[&key], &name);
+        }
+        parcel.origin = origin::of(&deploy.request).await;
+        Ok(Work::deploy(deploy, parcel))
+    }
+
+    async fn converse(&mut self, io: Box<dyn Io>, command: &str) -> io::Result<Exit> {
+        let (reader, mut writer) = split(io);
+        let mut send = async |line: &str| {
+            timeout(SEND_TIMEOUT, writer.write_all(line.as_bytes())).await??;
+            timeout(SEND_TIMEOUT, writer.flush()).await?
+        };
+        // A member that refuses the command says why, and reads no more.
+        send(command).await.ok();
+
+        let next = async |mut reader: BufReader<_>| {
+            let line = timeout(ALIVE_INTERVAL * SILENT_INTERVALS_MAX, read_line(&mut reader)).await;
+            Some((line.unwrap_or_else(|silence| Err(silence.into())).transpose()?, reader))
+        };
+        let (mut lines, mut signal) =
+            (pin!(stream::unfold(BufReader::new(reader), next)), pin!(interrupted().fuse()));
+        let mut answer = None;
+        let mut end = Err(io::Error::other("the command has not finished"));
+
+        while !self.output.has_failed() {
+            let line = tokio::select! {
+                biased;
+                () = &mut signal => {
+                    send(&line_of(&Input::Interrupt)).await?;
+                    end = Ok(INTERRUPTED);
+                    continue;
+                }
+                Some(typed) = async { Some(answer.as_mut()?.await) } => {
+                    answer = None;
+                    send(&line_of(&Input::Answer(typed))).await?;
+                    continue;
+                }
+                line = lines.next() => line,
+            };
+            let line = match line {
+                Some(Err(_)) if end.is_ok() => return end,
+                Some(line) => line?,
+                None => return end,
+            };
+
+            match serde_json::from_slice(&line)? {
+                Reply::Out(text) => self.output.text(text),
+                Reply::Err(text) => self.output.prompt(text),
+                Reply::Question => {
+                    answer = self.output.keyboard().map(|read| Box::pin(blocking(move || read())));
+                }
+                Reply::Alive => {}
+                Reply::Exit(code) => return Ok(Exit::Code(code)),
+            }
+        }
+        Ok(Exit::Ok)
+    }
+}
