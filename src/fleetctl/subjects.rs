@@ -238,6 +238,11 @@ impl Session {
                 let services = meant.services().into_iter().rev().collect();
                 self.switch(services, ServiceChange::Start, limit).await
             }
+            (Verb::Restart, Meant::Stack(_, all)) if all.iter().any(|it| it.next.is_some()) => {
+                Err(self.refuse(format_args!(
+                    "{name} is being deployed; wait for that, or cancel it by a rollback"
+                )))
+            }
             (Verb::Restart, Meant::Stack(_, all)) => {
                 let running =
                     all.into_iter().rev().filter(|it| !it.is_job && !it.instances.is_empty());

@@ -137,6 +137,13 @@ impl<'a, O: Observer> Run<'a, O> {
             Step::Scale { unit, count } => self.scale(unit, *count).await,
             Step::SupplySpares(facts) => images::supply_spares(cluster, facts, self.observer).await,
             Step::RemoveUnusedSecrets(stack) => cluster.remove_unused_secrets(stack).await,
+            Step::ForgetIfEmpty(stack) => {
+                if cluster.members(stack).await?.is_empty() {
+                    let forgotten = cluster.fleet.forget_stack(stack).await;
+                    forgotten.map_err(StackError::fleet("Error destroying"))?;
+                }
+                cluster.remove_unused_secrets(stack).await
+            }
             // Its failure is the observer's own.
             Step::Follow(_) => Ok(()),
         }

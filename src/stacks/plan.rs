@@ -8,6 +8,7 @@ use fleet_api::wire::api::Machine;
 use fleet_api::wire::backups::Policy;
 use fleet_api::wire::image::PinRequest;
 use fleet_api::wire::service_api::Deploy;
+use fleet_api::wire::stack::STACK_KEY;
 use fleet_api::wire::stack_api::{Commit, CommittedService};
 use fleet_api::wire::{UnitFile, UnitName};
 
@@ -63,6 +64,8 @@ pub enum Step<'a> {
     SupplySpares(&'a Facts),
     /// Removes the secrets of this stack's forgotten versions.
     RemoveUnusedSecrets(&'a str),
+    /// Removes the releases and the secrets of a stack, unless it has a service.
+    ForgetIfEmpty(&'a str),
 }
 
 /// Returns the steps before the commit.
@@ -125,10 +128,18 @@ pub fn commit(facts: &Facts) -> Commit {
     }
 }
 
-/// Returns the steps after a release has succeeded. Any later deploy takes them too.
+/// Returns the steps after a release has succeeded. A later one takes them too.
 pub fn follow_up(facts: &Facts) -> Vec<Step<'_>> {
-    let secrets = facts.secrets.as_ref().map(|_| Step::RemoveUnusedSecrets(&facts.stack.name));
-    [Step::SupplySpares(facts)].into_iter().chain(secrets).collect()
+    let Facts { stack, state, prunes, .. } = facts;
+    let has_changed =
+        facts.changed().next().is_some() || facts.history.record.next().is_some() || *prunes;
+    let secrets = facts.secrets.as_ref().filter(|_| has_changed);
+
+    let left = state.taken.iter().filter_map(|old| old.file.values("Unit", STACK_KEY).last());
+    let mut steps = vec![Step::SupplySpares(facts)];
+    steps.extend(secrets.map(|_| Step::RemoveUnusedSecrets(&stack.name)));
+    steps.extend(left.map(Step::ForgetIfEmpty));
+    steps
 }
 
 /// Gives a machine to an empty external volume, to a required directory, and to data that takes over the files of a

@@ -8,7 +8,7 @@ use base::clock::Timestamp;
 use fleet_api::wire::built;
 use fleet_api::wire::events::printable;
 use fleet_api::wire::stack::service_key;
-use fleet_api::wire::stack_api::History;
+use fleet_api::wire::stack_api::{Footing, History};
 use fleet_api::wire::stack_record::{ReleasedService, StackRelease};
 
 const HEADERS: [&str; 6] = ["RELEASE", "DEPLOYED", "BY", "COMMIT", "CHANGES", "STATE"];
@@ -27,9 +27,12 @@ struct Row<'a> {
 impl Session {
     pub(crate) async fn list_releases(&mut self, stack: &str, format: Format) -> CommandResult {
         let history = self.told(self.cluster().history(stack).await)?;
+        let has_failed = !history.record.changes.is_empty() || history.record.unsettled.is_some();
+        let is_half = has_failed && matches!(self.footing(stack).await, Some(Footing::Half(_)));
+        let runs = if is_half { "runs in part" } else { "runs" };
         let row = |release| Row {
             release,
-            state: state(&history, release),
+            state: state(&history, release, runs),
             services: history.contents_of(release).map_or_default(|own| &own.services[..]),
         };
 
@@ -39,11 +42,12 @@ impl Session {
     }
 }
 
-fn state(History { record, .. }: &History, release: &StackRelease) -> String {
+/// `runs` is the state of the stable release.
+fn state(History { record, .. }: &History, release: &StackRelease, runs: &str) -> String {
     let is_under_way = record.next().is_some_and(|next| next.number == release.number);
     match (&*release.failure, is_under_way) {
         ("", true) => "is being deployed".to_owned(),
-        ("", false) if record.stable == Some(release.number) => "runs".to_owned(),
+        ("", false) if record.stable == Some(release.number) => runs.to_owned(),
         ("", false) => "was replaced".to_owned(),
         (failure, true) => format!("is being undone: {failure}"),
         (failure, false) => format!("has failed: {failure}"),

@@ -178,6 +178,12 @@ impl Session {
         )))
     }
 
+    /// Returns the state in which its last release has left a stack, if that can be read.
+    pub(super) async fn footing(&self, stack: &str) -> Option<Footing> {
+        let all = self.client.stacks().await.ok()??;
+        all.into_iter().find(|status| status.name == stack).map(|status| status.footing)
+    }
+
     /// Says why a release has failed, and in which state that leaves the stack.
     async fn show_failure(
         &mut self,
@@ -193,9 +199,7 @@ impl Session {
             self.warn_of_job(job);
         }
 
-        let all = self.client.stacks().await.ok().flatten().unwrap_or_default();
-        let footing = all.into_iter().find(|status| status.name == stack).map(|it| it.footing);
-        match (footing, record.stable) {
+        match (self.footing(stack).await, record.stable) {
             (Some(Footing::Old), Some(_)) => self.refuse(format_args!("{stack} runs as before")),
             (Some(Footing::Half(text)), Some(stable)) => self.refuse(format_args!(
                 "{text}\nhint: deploy a fix, or return all of it by `corebox rollback {stack} {stable}`"

@@ -53,7 +53,7 @@ pub(super) fn settle(draft: &mut Draft, context: &Context<'_>, service: &Item, n
         "on-failure" if !count.is_empty() => "the number has no effect: each failure restarts it",
         "on-failure" | "always" | "unless-stopped" | "any" => return,
         _ if is_never(name) => "a failure restarts it all the same, since it is no job",
-        "" if seems_to_end(draft, service) => {
+        "" if seems_to_end(draft, service) && context.deployed(&draft.key).is_none() => {
             "it starts again whenever it ends; if it is to run once, give it `restart: on-failure`"
         }
         "" => return,

@@ -73,6 +73,7 @@ fn fill(
     if let Some(key) = request.only.iter().find(|key| !active.contains_key(key.as_str())) {
         return Err(root.note(format!("there is no service `{key}`, or its profile is not chosen")));
     }
+    warn_of_profiles(&context, notes);
     for all in [&mut notes.warnings, &mut notes.refusals] {
         let is_unused =
             |key: &str| inactive.iter().any(|name| key.starts_with(&format!("services.{name}.")));
@@ -232,6 +233,17 @@ fn services<'a>(
         return Err(root.note(format!("there is no service {hint}")));
     }
     Ok((active, inactive.into_keys().collect()))
+}
+
+/// Warns of a `--profile` that no service has.
+fn warn_of_profiles(Context { request, root, .. }: &Context<'_>, notes: &mut Notes) {
+    let services = root.get("services").and_then(|all| all.entries().ok()).unwrap_or_default();
+    let lists = services.iter().filter_map(|(_, service)| service.get("profiles"));
+    let known: Vec<_> = lists.flat_map(Item::list).filter_map(|it| it.text().ok()).collect();
+
+    for name in request.profiles.iter().filter(|it| *it != "*" && !known.contains(&it.as_str())) {
+        notes.warn(root.note(format!("no service has the profile `{name}`")));
+    }
 }
 
 /// Checks that the needed services exist, and finds the jobs.

@@ -274,6 +274,7 @@ async fn renamed_service_and_another_stack_take_a_route_only_when_they_are_healt
         "Destroyed site.shop@.service",
     );
     assert_eq!(serving(&sites).await, ["web.new"]);
+    assert_eq!(record(&sites, "shop").await.releases, []);
 }
 
 #[tokio::test(start_paused = true)]
@@ -545,4 +546,35 @@ async fn half_deployed_stack_stays_so_until_a_release_has_all_its_services() {
 
     expect(sites.deploy("", &[data("db", 2), plain("web", 1)].join(", ")).await, 0, "");
     assert_eq!(problems(&sites).await, [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn release_that_is_too_large_for_one_write_changes_nothing() {
+    let sites = deployed(&[&[plain("web", 1)]]).await;
+    let (mut full, path) = (record(&sites, "shop").await, "stacks/shop");
+    full.releases[0].by = "a".repeat(400 << 10);
+    sites.cluster.set(path, Write::json(&full)).await;
+    sites.pass(1).await;
+
+    expect(sites.deploy("", &plain("web", 2)).await, 1, "the release is too large");
+    runs(&sites, "web=1");
+    assert_eq!(record(&sites, "shop").await, full);
+}
+
+#[tokio::test(start_paused = true)]
+async fn rollback_asks_before_it_ends_the_isolation() {
+    let sites = deployed(&[&[plain("web", 1)]]).await;
+    expect(sites.deploy("--isolate", &plain("web", 2)).await, 0, "Deploying release 2");
+
+    expect(sites.fleetctl("corebox rollback shop").await, 1, "shop loses its isolation");
+    runs(&sites, "web=2 isolated");
+}
+
+#[tokio::test(start_paused = true)]
+async fn slips_around_a_release_are_named() {
+    let sites = deployed(&[&[plain("web", 1)]]).await;
+    let slow = plain("web", 2).replace("HealthyAfter: 1s", "HealthyAfter: 1m");
+    let flags = "--no-block --profile debgu";
+    expect(sites.deploy(flags, &slow).await, 0, "no service has the profile `debgu`");
+    expect(sites.fleetctl("corebox restart shop").await, 1, "shop is being deployed");
 }
