@@ -94,6 +94,7 @@ fn live(
 
 fn check(world: &World, clients: &Clients) -> Result<(), LabError> {
     bluffs::shake_hands(world)?;
+    work::check_release(world)?;
     clients.check().and_then(|()| membership::check(world)).and_then(|()| intruder::check(world))
 }
 

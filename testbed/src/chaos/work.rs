@@ -18,6 +18,10 @@ const INSTANCES_MAX: u64 = 5;
 pub(super) enum Work {
     /// A new version of this service.
     Deploy(&'static str),
+    /// A release of a stack with several services, which may have a broken one.
+    Release {
+        breaks: bool,
+    },
     /// New containers for the isolated stacks, which get each other's addresses.
     Shuffle,
     /// A canary, and the way back.
@@ -100,12 +104,22 @@ impl Mishap {
     }
 }
 
+/// Checks that all services of `trio.yaml` come to one version.
+pub(super) fn check_release(world: &World) -> Result<(), LabError> {
+    let versions = "for key in api worker web; do fleetctl cat $key.trio@.service | grep -o '/version-[0-9]*'; done";
+    let is_whole =
+        format!("[ $({{ {versions}; }} | uniq -c | awk '{{print $1}}' | head -n 1) = 3 ]");
+    world.operator().until(&is_whole, LIMIT).map(drop)
+}
+
 impl Work {
     /// Work with which each run begins. It gives the cluster the most machines and instances that can be drawn, and has
     /// the work on the store, which is seldom drawn. The first member is reinstalled before and after a rotation.
-    pub(super) const OPENING: [Self; 9] = [
+    pub(super) const OPENING: [Self; 11] = [
         Self::Guest,
         Self::Scale(INSTANCES_MAX),
+        Self::Release { breaks: false },
+        Self::Release { breaks: true },
         Self::FiveMembers,
         Self::Reinstall(0),
         Self::Shuffle,
@@ -119,7 +133,9 @@ impl Work {
     pub(super) fn command(random: &Random) -> Self {
         let scale = Self::Scale(random.between(2, INSTANCES_MAX));
         let set = Self::Set(random.below(24));
-        pick(random, &[Self::Deploy("shop"), Self::Deploy("fenced"), Self::RollBack, scale, set])
+        let release = Self::Release { breaks: random.one_in(2) };
+        let deploy = pick(random, &["shop", "fenced"].map(Self::Deploy));
+        pick(random, &[deploy, release, release, Self::RollBack, scale, set])
     }
 
     pub(super) fn any(random: &Random) -> Self {
@@ -151,6 +167,10 @@ impl Work {
         };
         match self {
             Self::Deploy(name) => deploy(name),
+            Self::Release { breaks: false } => "VERSION=$(date +%s) corebox deploy --wait trio.yaml".to_owned(),
+            Self::Release { breaks: true } => {
+                "{ VERSION=$(date +%s) BREAKS=1 corebox deploy --wait trio.yaml || true; } 2>&1 | grep 'trio runs as before'".to_owned()
+            }
             Self::Shuffle => {
                 "for stack in private intruder; do fleetctl destroy $stack.yaml || true; done
                 for stack in $(shuf -e private intruder); do fleetctl deploy $stack.yaml; done"
@@ -201,6 +221,7 @@ impl Work {
                 world.install(place).and_then(|()| world.configure_outdated())
             }
             Self::Deploy(_)
+            | Self::Release { .. }
             | Self::Shuffle
             | Self::RollBack
             | Self::Scale(_)

@@ -103,7 +103,7 @@ impl World {
             "cp '{units}'/* .; sed -i s/MARK/{}/ fenced@.service
             mkdir postgres; tar -C postgres -xf '{}'; touch postgres/dev/null
             for unit in db shop fenced; do fleetctl deploy $unit@.service; done
-            fleetctl deploy private.yaml; fleetctl deploy intruder.yaml",
+            for stack in private intruder trio; do fleetctl deploy $stack.yaml; done",
             std::process::id(),
             postgres.display()
         ))?;
