@@ -19,6 +19,7 @@ use base::net::{Address, Net};
 use base::tasks::Tasks;
 use fleet::daemon::api::direct;
 use fleet_api::client::FleetClient;
+use fleet_api::wire::RegistryPaths;
 use rpc::keys_http::KeysClient;
 use rpc::trust_http::TrustClient;
 use rpc::wire::trust::OWNER;
@@ -97,12 +98,17 @@ pub(crate) async fn client(
     tasks: &Tasks,
 ) -> Result<FleetClient, ConnectError> {
     let (author, delegates) = (author(&settings), settings.delegates());
+    let is_standard = settings.driver == Driver::Etcd(RegistryPaths::default());
+    let takes_calls = is_standard && settings.endpoints[0].origin.is_encrypted();
+    let caller = takes_calls.then(|| vault(&settings, &http).caller());
+
     let Settings { mut endpoints, deadline, .. } = settings;
     let client = match settings.driver {
         Driver::Etcd(paths) if !delegates => {
             // One request leaves time for several members.
             let keys = Arc::new(KeysClient::new(http, endpoints).with_deadline(deadline / 4));
-            direct::client(keys, paths, deadline, tasks).await.map_err(ConnectError::Store)?
+            let direct = Box::pin(direct::client(keys, caller, paths, deadline, tasks));
+            direct.await.map_err(ConnectError::Store)?
         }
         Driver::Api | Driver::Etcd(_) => FleetClient::new(http, endpoints.swap_remove(0), deadline),
     };

@@ -20,6 +20,7 @@ use fleet_api::wire::events::printable;
 use fleet_api::wire::names::short_name;
 use fleet_api::wire::one_off::OneOff;
 use fleet_api::wire::service_api::{Condition, Instance, Service, ServiceChange};
+use fleet_api::wire::stack::stack_in_name;
 use fleet_api::wire::{JobState, built};
 use stacks::cluster::by_id;
 use stacks::confinement::is_in_scope;
@@ -84,8 +85,7 @@ impl Subject {
         let Some(name) = self.qualified().or(self.name.clone()) else {
             return self.project.as_ref().map_or_default(|project| project.stack.clone());
         };
-        let service = short_name(&name).split('@').next().unwrap_or_default();
-        service.rsplit('.').next().unwrap_or_default().to_lowercase()
+        stack_in_name(&name).to_lowercase()
     }
 }
 
@@ -107,16 +107,17 @@ impl Meant {
 }
 
 impl Session {
-    /// Returns the services in the user's scope.
-    async fn own_services(&mut self) -> CommandResult<Vec<Service>> {
-        let Some(scope) = self.scope.clone() else { return self.services().await };
+    /// Returns the services in the user's scope that are named after a stack; all of them for an empty name.
+    async fn own_services(&mut self, stack: &str) -> CommandResult<Vec<Service>> {
+        let all = match stack {
+            "" => self.services().await?,
+            _ => self.told(self.cluster().services_named_after(stack).await)?,
+        };
+        let Some(scope) = self.scope.clone() else { return Ok(all) };
 
         let mut own = Vec::new();
-        for service in self.services().await? {
-            let stack = short_name(&service.name).rsplit('.').next().unwrap_or_default();
-            if scope.has_stack(stack)
-                && is_in_scope(&scope, &self.stored_file(&service.name).await?)
-            {
+        for service in all.into_iter().filter(|it| scope.has_stack(stack_in_name(&it.name))) {
+            if is_in_scope(&scope, &self.stored_file(&service.name).await?) {
                 own.push(service);
             }
         }
@@ -125,7 +126,7 @@ impl Session {
 
     /// With `may_be_gone`, it takes any instance of a service.
     async fn meant(&mut self, subject: Subject, may_be_gone: bool) -> CommandResult<Meant> {
-        let all = self.own_services().await?;
+        let all = self.own_services(&subject.stack()).await?;
         let Some(name) = subject.qualified().or(subject.name) else {
             let Some(Project { stack, .. }) = subject.project else {
                 return Ok(Meant::Stack(String::new(), all));

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use http::StatusCode;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -85,20 +85,18 @@ impl Caller {
 
     /// Connects to a daemon on the machine of any member. It does not wait for a member that is down.
     pub async fn call_any_member(&self, topic: Topic) -> Result<Box<dyn Io>, CallError> {
-        let attempt = async |(member, turn): (&'_ Url, u32)| {
-            tokio::time::sleep(TURN_DELAY * turn).await;
-            let call =
-                connect(&*self.net, member, CallRoute::Call { machine: ITSELF, topic }).await;
-            call.map_err(|error| (member.origin.to_string(), error))
-        };
-        let mut attempts: FuturesUnordered<_> = self.members.iter().zip(0..).map(attempt).collect();
+        let route = CallRoute::Call { machine: ITSELF, topic };
+        let attempt = |member| connect(&*self.net, member, route).map(move |call| (member, call));
+        let (mut waiting, mut attempts) = (self.members.iter(), FuturesUnordered::new());
 
         let mut causes = Vec::new();
-        while let Some(call) = attempts.next().await {
-            match call {
-                Ok(io) => return Ok(io),
-                Err((_, refusal @ CallError::Refused(_))) => return Err(refusal),
-                Err((member, error)) => causes.push(format!("{member}: {error}")),
+        while causes.len() < self.members.len() {
+            attempts.extend(waiting.next().map(attempt));
+            match tokio::time::timeout(TURN_DELAY, attempts.next()).await {
+                Ok(Some((_, Ok(io)))) => return Ok(io),
+                Ok(Some((_, Err(refusal @ CallError::Refused(_))))) => return Err(refusal),
+                Ok(Some((member, Err(why)))) => causes.push(format!("{}: {why}", member.origin)),
+                Ok(None) | Err(_) => {}
             }
         }
         Err(CallError::NoMember(causes.join("; ")))
@@ -107,9 +105,14 @@ impl Caller {
     /// Returns a network for each member, on which any address leads to a daemon of that member's machine.
     pub fn lines(&self, topic: Topic) -> impl Iterator<Item = (&Url, Arc<dyn Net>)> {
         self.members.iter().map(move |member| {
-            let line = Line { net: self.net.clone(), member: member.clone(), topic };
+            let line = Line { caller: self.clone(), member: Some(member.clone()), topic };
             (member, Arc::new(line) as Arc<dyn Net>)
         })
+    }
+
+    /// Returns such a network for any member.
+    pub fn line(&self, topic: Topic) -> Arc<dyn Net> {
+        Arc::new(Line { caller: self.clone(), member: None, topic })
     }
 }
 
@@ -142,8 +145,9 @@ async fn connect(
 /// Network whose connections are calls.
 #[derive(Debug)]
 struct Line {
-    net: Arc<dyn Net>,
-    member: Url,
+    caller: Caller,
+    /// `None` for any.
+    member: Option<Url>,
     topic: Topic,
 }
 
@@ -153,10 +157,15 @@ impl Net for Line {
     }
 
     fn connect<'a>(&'a self, _: &'a Address) -> net::Call<'a, Box<dyn Io>> {
-        let route = CallRoute::Call { machine: ITSELF, topic: self.topic };
-        Box::pin(
-            async move { connect(&*self.net, &self.member, route).await.map_err(io::Error::other) },
-        )
+        let Self { caller, member, topic } = self;
+        Box::pin(async move {
+            let route = CallRoute::Call { machine: ITSELF, topic: *topic };
+            let call = match member {
+                Some(member) => connect(&*caller.net, member, route).await,
+                None => caller.call_any_member(*topic).await,
+            };
+            call.map_err(io::Error::other)
+        })
     }
 
     fn resolve<'a>(&'a self, _: &'a str) -> net::Call<'a, Vec<IpAddr>> {

@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde::Serialize;
 
 use crate::error::{Result, StackError};
@@ -15,10 +16,10 @@ use base::net::TokioNet;
 use base::net::tls::{TlsFiles, Trust};
 use base::url::{Origin, Url};
 use fleet_api::client::FleetClient;
-use fleet_api::wire::UnitFile;
 use fleet_api::wire::api::{Machine, SOCKET, Unit};
 use fleet_api::wire::data::Data;
 use fleet_api::wire::service_api::Service;
+use fleet_api::wire::{UnitFile, UnitName};
 use rpc::calls::Caller;
 use rpc::document;
 use rpc::keys::{Keys, KeysFailure, Write};
@@ -31,6 +32,8 @@ use rpc::wire::trust::{REPORTS, SECRETS};
 /// Timeouts for a request to the daemons of this machine. They cover an election.
 const LOCAL_TIMEOUT: Duration = Duration::from_secs(8);
 const FLEET_TIMEOUT: Duration = Duration::from_secs(20);
+/// Reads of the store that are on their way at once. Each needs a connection.
+const READS_AT_ONCE: usize = 4;
 
 /// A cluster as a client sees it.
 #[derive(Debug, Clone)]
@@ -66,6 +69,24 @@ impl Cluster {
         let all = self.fleet.services().await;
         let all = all.map_err(StackError::fleet("Error retrieving list of services"))?;
         all.ok_or(StackError::Unsupported("has no services"))
+    }
+
+    /// Returns the services that are named after a stack.
+    pub async fn services_named_after(&self, stack: &str) -> Result<Vec<Service>> {
+        let all = self.fleet.services_named_after(stack).await;
+        let all = all.map_err(StackError::fleet("Error retrieving list of services"))?;
+        all.ok_or(StackError::Unsupported("has no services"))
+    }
+
+    pub(crate) async fn units_named_after(&self, stack: &str) -> Result<Vec<Unit>> {
+        let all = self.fleet.units_named_after(stack).await;
+        all.map_err(StackError::fleet("Error retrieving list of units"))
+    }
+
+    /// Returns the files of all units, by their names.
+    pub(crate) async fn files(&self) -> Result<BTreeMap<UnitName, UnitFile>> {
+        let all = self.fleet.files().await;
+        Ok(all.map_err(StackError::fleet("Error retrieving list of units"))?.into_iter().collect())
     }
 
     pub async fn service(&self, name: &str) -> Result<Option<Service>> {
@@ -129,6 +150,18 @@ impl Vault {
     /// Returns the names of all secrets.
     pub async fn names(&self) -> std::result::Result<BTreeSet<String>, KeysFailure> {
         Ok(document::list(&*self.keys, SECRETS).await?.into_keys().collect())
+    }
+
+    /// Returns those of some secrets that exist. All of a large cluster would take long to list.
+    pub(crate) async fn existing(
+        &self,
+        names: BTreeSet<String>,
+    ) -> std::result::Result<BTreeSet<String>, KeysFailure> {
+        let look = async |name| {
+            Ok(document::read(&*self.keys, &format!("{SECRETS}/{name}")).await?.map(|_| name))
+        };
+        let found = stream::iter(names).map(look).buffer_unordered(READS_AT_ONCE);
+        found.try_filter_map(async |name| Ok(name)).try_collect().await
     }
 
     /// Removes a secret. Returns `false` if there was none.

@@ -4,7 +4,7 @@
 //!
 //! **Not here:** the keys that give privileges (`compose/privileges.rs`).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use crate::cluster::Cluster;
@@ -22,6 +22,7 @@ use fleet_api::wire::{UnitFile, UnitName};
 use rpc::document;
 use rpc::wire::scope::Scope;
 
+const READING: &str = "Error with the backups";
 /// Lowest port that needs no root.
 const PORT_MIN: u16 = 1024;
 /// Higher ports of the system's daemons, which `docs/machines.md` lists. A container must not answer in their place.
@@ -233,14 +234,17 @@ impl Facts {
             return Err(StackError::File(Notes { refusals, ..Notes::default() }));
         }
 
-        let units = cluster.fleet.files().await;
-        let mut units = units.map_err(StackError::fleet("Error retrieving list of units"))?;
-        units.retain(|(_, file)| file.values("Unit", STACK_KEY).ne([&*stack.name]));
-        let (with_backups, changes_backups) = self.backups(cluster).await?;
+        if self.changes_backups(cluster).await? {
+            return Err(StackError::Trespass(vec![Trespass::Backups]));
+        }
+        if concerned.is_empty() && state.taken.is_empty() {
+            return Ok(());
+        }
 
-        let bounds = self.bounds(scope, &units, with_backups);
+        let mut units = cluster.files().await?;
+        units.retain(|_, file| file.values("Unit", STACK_KEY).ne([&*stack.name]));
+        let bounds = self.bounds(scope, &units, stacks_with_backups(cluster).await?);
         let mut all: BTreeSet<_> = concerned.iter().flat_map(|it| bounds.trespasses(it)).collect();
-        all.extend(changes_backups.then_some(Trespass::Backups));
 
         // Backups take a unit without a stack for a stack of its name.
         let namesakes = units.iter().filter(|(unit, file)| {
@@ -258,12 +262,11 @@ impl Facts {
     fn bounds<'a>(
         &'a self,
         scope: &'a Scope,
-        others: &[(UnitName, UnitFile)],
+        others: &BTreeMap<UnitName, UnitFile>,
         mut stacks: BTreeSet<String>,
     ) -> Bounds<'a> {
         let Self { stack, state, .. } = self;
-        let others = || others.iter().map(|(unit, file)| (unit, file));
-        stacks.extend(others().map(|(unit, file)| stack_of(unit, file)));
+        stacks.extend(others.iter().map(|(unit, file)| stack_of(unit, file)));
 
         let given = Claims::of(state.members.iter().map(|old| (&old.name, &old.file)));
         let new = Claims::of(stack.services.iter().map(|new| (&new.unit, &new.file)));
@@ -273,25 +276,32 @@ impl Facts {
             scope,
             directories: known.filter(|name| is_below(&stack.name, name)).cloned().collect(),
             given,
-            others: Claims::of(others()),
-            foreign_hosts: Claims::of(others().filter(|(_, file)| !is_in_scope(scope, file))).hosts,
+            others: Claims::of(others),
+            foreign_hosts: Claims::of(others.iter().filter(|(_, file)| !is_in_scope(scope, file)))
+                .hosts,
             stacks,
         }
     }
 
-    /// Returns the stacks that have backups, and `true` if the release changes the settings of its own.
-    async fn backups(&self, cluster: &Cluster) -> Result<(BTreeSet<String>, bool)> {
-        let Some(keys) = cluster.vault.as_ref().map(|vault| &*vault.keys) else {
-            return Ok(Default::default());
+    /// Returns `true` if the stack has backups, and the release changes their settings.
+    async fn changes_backups(&self, cluster: &Cluster) -> Result<bool> {
+        let Some(vault) = cluster.vault.as_ref().filter(|_| self.returns_to.is_none()) else {
+            return Ok(false);
         };
-        let (name, what) = (&self.stack.name, "Error with the backups");
-        let catalogs = document::list(keys, CATALOGS).await.map_err(StackError::store(what))?;
-        let policy = document::parsed::<Policy>(keys, &format!("{POLICIES}/{name}")).await;
-
-        let differs = policy.map_err(StackError::store(what))? != self.stack.backup;
-        let changes = differs && self.returns_to.is_none() && catalogs.contains_key(name);
-        Ok((catalogs.into_keys().collect(), changes))
+        let (keys, name) = (&*vault.keys, &self.stack.name);
+        let differs = async {
+            let policy = document::parsed::<Policy>(keys, &format!("{POLICIES}/{name}")).await?;
+            Ok(policy != self.stack.backup
+                && document::read(keys, &format!("{CATALOGS}/{name}")).await?.is_some())
+        };
+        differs.await.map_err(StackError::store(READING))
     }
+}
+
+async fn stacks_with_backups(cluster: &Cluster) -> Result<BTreeSet<String>> {
+    let Some(vault) = &cluster.vault else { return Ok(BTreeSet::new()) };
+    let catalogs = document::list(&*vault.keys, CATALOGS).await;
+    Ok(catalogs.map_err(StackError::store(READING))?.into_keys().collect())
 }
 
 /// Returns `true` for a unit that a Compose file has made for a stack of the scope.

@@ -71,7 +71,7 @@ pub struct Facts {
     /// Secrets that have changed since that release.
     pub(crate) successors: Successors,
     pub(crate) images: Images,
-    /// Names of the cluster's secrets; `None` without its store.
+    /// Names of those of its secrets that the cluster has; `None` without its store.
     pub(crate) secrets: Option<BTreeSet<String>>,
 }
 
@@ -129,10 +129,7 @@ impl Cluster {
 
     /// Returns the services outside of a stack that have one of its routes.
     async fn holders_of_routes(&self, stack: &Stack, state: &ClusterState) -> Result<Vec<Member>> {
-        let files = self.fleet.files().await;
-        let files = files.map_err(StackError::fleet("Error retrieving list of units"))?;
-        let mut files: BTreeMap<_, _> = files.into_iter().collect();
-
+        let mut files = self.files().await?;
         let others = self.services().await?.into_iter().filter_map(|service| {
             let (name, file) = files.remove_entry(&service.name.parse().ok()?)?;
             let is_other = state.members.iter().all(|own| own.name != name);
@@ -153,7 +150,9 @@ impl Survey {
     ) -> Result<Self> {
         let stored = cluster.variables(name).await?;
         let request = &Request { stored, ..request.clone() };
-        let stack = sources.translate(request, &Known::default())?;
+        // Without any salt, a long private value would not fit its unit.
+        let salt = cluster.vault.as_ref().map(|_| Vec::new());
+        let stack = sources.translate(request, &Known { salt, ..Known::default() })?;
         let history = cluster.history(&stack.name).await?;
         cluster.remove_preflights(&stack.name).await?;
 
@@ -207,7 +206,7 @@ impl Survey {
             }
         }
         let stack = sources.translate(&request, &known)?;
-        let secrets = cluster.vault.is_some().then_some(known.secrets);
+        let secrets = secrets::existing(cluster, &stack).await?;
         let (origin, returns_to, successors) = Default::default();
         Ok(Facts { stack, state, prunes, history, origin, returns_to, successors, images, secrets })
     }

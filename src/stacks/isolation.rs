@@ -123,8 +123,10 @@ pub(crate) async fn check_switch(
 impl Cluster {
     async fn networks(&self) -> Result<BTreeMap<String, DeployedNetwork>> {
         let mut all = BTreeMap::<_, DeployedNetwork>::new();
+        let mut files = self.files().await?;
         for service in self.services().await? {
-            let file = self.file(&service.name).await?;
+            let file =
+                service.name.parse().ok().and_then(|name| files.remove(&name)).unwrap_or_default();
             let stack = file.values("Unit", STACK_KEY).last().unwrap_or(&service.name);
             for (name, Joined { is_internal, is_external }) in networks_in(&file) {
                 let DeployedNetwork { owners, users } = all.entry(name.to_owned()).or_default();

@@ -1,5 +1,6 @@
 //! The deployed services of a stack: their order, and their removal.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::cluster::Cluster;
@@ -8,7 +9,7 @@ use base::wait;
 use fleet_api::wire::api::Unit;
 use fleet_api::wire::names::short_name;
 use fleet_api::wire::service_api::{Phase, Service, ServiceChange};
-use fleet_api::wire::stack::STACK_KEY;
+use fleet_api::wire::stack::{STACK_KEY, stack_in_name};
 use fleet_api::wire::{ServiceOptions, UnitFile, UnitName, one_off};
 
 /// Interval between two looks at a service.
@@ -47,15 +48,18 @@ pub fn in_order(members: impl IntoIterator<Item = Member>) -> Vec<Member> {
 impl Cluster {
     /// Returns the services that a Compose file has made for a stack, [`in_order`].
     pub async fn members(&self, stack: &str) -> Result<Vec<Member>> {
-        let mut all = Vec::new();
-        let services = self.services().await?.into_iter();
-        for service in services.filter(|service| service.name.contains(&format!(".{stack}"))) {
-            let file = self.file(&service.name).await?;
+        let (services, units) =
+            (self.services_named_after(stack).await?, self.units_named_after(stack).await?);
+        let member = |service: Service| {
+            let file = units.iter().find(|unit| unit.name == service.name)?.file();
             let is_own = file.values("Unit", STACK_KEY).any(|own| own == stack);
-            let name = UnitName::parse(&service.name).ok().filter(|_| is_own);
-            all.extend(name.map(|name| Member { name, service, file }));
-        }
-        Ok(in_order(all))
+            Some(Member {
+                name: UnitName::parse(&service.name).ok().filter(|_| is_own)?,
+                service,
+                file,
+            })
+        };
+        Ok(in_order(services.into_iter().filter_map(member)))
     }
 
     /// Returns the units of `run` that belong to these services.
@@ -69,7 +73,13 @@ impl Cluster {
             let own = name.prefix().strip_prefix(one_off::PREFIX)?;
             Some((unit, services.iter().find(|service| short_name(&service.name) == own)?))
         };
-        Ok(self.units().await?.into_iter().filter_map(with_service).collect())
+
+        let stacks: BTreeSet<_> = services.iter().map(|it| stack_in_name(&it.name)).collect();
+        let units = match Vec::from_iter(stacks)[..] {
+            [stack] => self.units_named_after(stack).await?,
+            _ => self.units().await?,
+        };
+        Ok(units.into_iter().filter_map(with_service).collect())
     }
 
     /// Removes the instances of a template, if it is a deployed service.

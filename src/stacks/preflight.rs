@@ -208,7 +208,7 @@ impl Cluster {
                 && file.values("Service", "ExecStopPost").next().is_none()
         };
 
-        for Unit { name, .. } in self.units().await?.iter().filter(is_preflight) {
+        for Unit { name, .. } in self.units_named_after(stack).await?.iter().filter(is_preflight) {
             self.remove(name).await?;
         }
         Ok(())

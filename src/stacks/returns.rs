@@ -11,6 +11,7 @@ use crate::error::{Result, StackError};
 use crate::gather::Facts;
 use crate::images::Images;
 use crate::isolation;
+use crate::secrets;
 use crate::state::{ClusterState, data_of};
 use fleet_api::wire::image::Pin;
 use fleet_api::wire::service::SECTION;
@@ -66,12 +67,7 @@ impl Cluster {
             isolation::check_switch(self, &stack, &state, true).await?;
         }
 
-        let secrets = match &self.vault {
-            Some(vault) => {
-                Some(vault.names().await.map_err(StackError::store("Error reading secrets"))?)
-            }
-            None => None,
-        };
+        let secrets = secrets::existing(self, &stack).await?;
         let (images, returns_to) = (Images::released(pins), Some(release.number));
         Ok(Facts {
             stack,

@@ -6,13 +6,16 @@ use crate::cluster::{Cluster, Vault};
 use crate::compose::{self, Known, Stack};
 use crate::error::{Result, StackError};
 use crate::progress::{Report, Warning};
-use fleet_api::wire::Requirements;
+use base::docker::image_name::registry_of;
 use fleet_api::wire::api::Unit;
+use fleet_api::wire::{Requirements, login};
 use rpc::document;
 use rpc::trust_http::TrustError;
 use rpc::wire::trust::{COMPOSE_SALT, SECRETS};
 
-/// Tells the translation which secrets the cluster has.
+const READING: &str = "Error reading secrets";
+
+/// Tells the translation of the salt, and of the logins for its images.
 pub(crate) async fn read(
     cluster: &Cluster,
     stack: &Stack,
@@ -31,13 +34,21 @@ pub(crate) async fn read(
         return Ok(());
     };
 
-    let what = "Error reading secrets";
-    known.secrets = vault.names().await.map_err(StackError::store(what))?;
+    let logins = stack.services.iter().map(|it| login::secret_name(&registry_of(&it.image)));
+    let wanted = logins.chain((has_secrets || has_values).then(|| COMPOSE_SALT.to_owned()));
+    known.secrets = vault.existing(wanted.collect()).await.map_err(StackError::store(READING))?;
     if has_secrets || has_values {
         let salt = salt(vault, &known.secrets).await;
-        known.salt = Some(salt.map_err(|source| StackError::Secret { what, source })?);
+        known.salt = Some(salt.map_err(|source| StackError::Secret { what: READING, source })?);
     }
     Ok(())
+}
+
+/// Returns those of a stack's secrets that the cluster has; `None` without its store.
+pub(crate) async fn existing(cluster: &Cluster, stack: &Stack) -> Result<Option<BTreeSet<String>>> {
+    let Some(vault) = &cluster.vault else { return Ok(None) };
+    let all = stack.services.iter().flat_map(|it| Requirements::read(&it.unit, &it.file).secrets);
+    vault.existing(all.collect()).await.map(Some).map_err(StackError::store(READING))
 }
 
 /// Returns the salt of stacks. It is made if it is not among the `names`.
@@ -70,7 +81,7 @@ pub(crate) fn check(stack: &Stack, known: &BTreeSet<String>) -> Result<()> {
 impl Cluster {
     /// Returns the value of a secret; `None` if the cluster has no such secret, or none at all.
     pub(crate) async fn secret(&self, name: &str) -> Result<Option<Vec<u8>>> {
-        let (Some(vault), what) = (&self.vault, "Error reading secrets") else { return Ok(None) };
+        let (Some(vault), what) = (&self.vault, READING) else { return Ok(None) };
         let stored = document::read(&*vault.keys, &format!("{SECRETS}/{name}")).await;
         if stored.map_err(StackError::store(what))?.is_none() {
             return Ok(None);

@@ -3,13 +3,14 @@
 use std::time::Instant;
 
 use base::shell::quoted;
+use clap::Args;
 use testbed::error::LabError;
 use testbed::hosting::{BOOT, Hosting};
 use testbed::progress::say;
 
 use crate::figures::{Figures, median};
 
-const ROWS: [&str; 4] = ["upload", "unchanged", "changed", "logs"];
+const ROWS: [&str; 5] = ["upload", "unchanged", "changed", "logs", "stacks"];
 const LAPTOP: u8 = 4;
 const ROUNDS: u8 = 5;
 
@@ -43,9 +44,34 @@ services:
 const DELAYS: &str = r"while read -r line; do [[ $line =~ ([0-9]{10})\.([0-9]{6}) ]] || continue
     echo $(( (${EPOCHREALTIME/./} - ${BASH_REMATCH[1]}${BASH_REMATCH[2]}) / 1000 )); done | tail -n +220 | head -n 20";
 
+/// Adds the stacks with the numbers from `$0` to `$1`, each with ten releases of a job that counts as done. Their
+/// versions come by fleet's API, and an empty commit makes releases of them.
+const CROWD: &str = r#"api() { curl -sS --fail-with-body --unix-socket /run/fleet.sock -H Content-Type:application/json "$@"; }
+unit=$(api http://fleet/fleet/v1/units/job.seed@.service | grep -o '"options":\[.*\]')
+for round in $(seq 10) commit; do
+    for number in $(seq $0 $1); do
+        own=${unit//seed/s$number}
+        if [ $round = commit ]; then
+            api -X PUT -d '{"after": 10}' http://fleet/fleet/v1/stacks/s$number
+        else
+            api -X PUT -d "{\"isDone\": true, ${own/job of/job $round of}}" \
+                "http://fleet/fleet/v1/services/job.s$number@.service?at=$round"
+        fi
+    done > /dev/null
+done"#;
+const SEED: &str =
+    "services: {job: {image: coreos/example, entrypoint: [sh, -c, exit], x-service: {Job: true}}}";
+
+#[derive(Debug, Args)]
+pub(super) struct Options {
+    /// Only these rows
+    #[arg(long, num_args = 1.., value_parser = ROWS)]
+    rows: Vec<String>,
+}
+
 struct Bench(Hosting);
 
-pub(super) fn run() -> Result<(), LabError> {
+pub(super) fn run(options: &Options) -> Result<(), LabError> {
     let mut hosting = Hosting::empty()?;
     hosting.found("corebox cluster new shop", 3, 0)?;
     hosting.add_laptop(LAPTOP)?;
@@ -53,22 +79,23 @@ pub(super) fn run() -> Result<(), LabError> {
     let bench = Bench(hosting);
     bench.laptop(&format!("echo {} > compose.yaml; corebox deploy; {PROJECT}", quoted(FIVE)))?;
 
-    crate::measure_rows(&ROWS, &[], |row, figures| match row {
+    crate::measure_rows(&ROWS, &options.rows, |row, figures| match row {
         "upload" => (0..ROUNDS).try_for_each(|_| bench.upload(figures)),
         "unchanged" => (0..ROUNDS).try_for_each(|_| {
             figures.add(
                 "deploy of five unchanged services",
                 "s",
-                Some(2.0),
+                Some(0.5),
                 bench.seconds("corebox deploy")?,
             );
             Ok(())
         }),
         "changed" => ["2s", "0"].into_iter().try_for_each(|wait| {
-            bench.laptop(&format!("WAIT={wait} corebox deploy"))?;
+            bench.laptop(&format!("VERSION=0 WAIT={wait} corebox deploy"))?;
             (1..=ROUNDS).try_for_each(|version| bench.changed(version, wait, figures))
         }),
-        _ => bench.logs(figures),
+        "logs" => bench.logs(figures),
+        _ => bench.among_many(figures),
     })
 }
 
@@ -126,6 +153,36 @@ impl Bench {
             Some(3.0),
             ours - docker,
         );
+        Ok(())
+    }
+
+    /// Times the commands for one stack among ten, and among a thousand.
+    fn among_many(&self, figures: &mut Figures) -> Result<(), LabError> {
+        const COMMANDS: [(&str, &str, u8); 4] = [
+            ("`ps`", "corebox ps", 21),
+            ("`history`", "corebox history", 21),
+            ("an unchanged deploy", "VERSION=0 corebox deploy", 21),
+            ("a changed deploy", "VERSION=$round corebox deploy", ROUNDS),
+        ];
+        let time = |(_, command, rounds)| {
+            let script = format!(
+                "export WAIT=0; for round in $(seq {rounds}); do began=${{EPOCHREALTIME/./}}
+                {command} >&2; echo $((${{EPOCHREALTIME/./}} - began)); done"
+            );
+            self.laptop(&script).map(|text| median(&numbers(&text)) / 1_000.0)
+        };
+        self.laptop(&format!("echo '{SEED}' > seed.yaml; corebox deploy --name seed seed.yaml"))?;
+
+        let mut all = Vec::new();
+        for range in ["4 10", "11 1000"] {
+            let script = format!("sudo bash -euc {} {range}", quoted(CROWD));
+            self.0.cluster.machine(1).ssh().run_within(&script, BOOT * 4)?;
+            all.push(COMMANDS.into_iter().map(time).collect::<Result<Vec<_>, _>>()?);
+        }
+        for (((what, ..), few), many) in COMMANDS.into_iter().zip(&all[0]).zip(&all[1]) {
+            figures.add(&format!("{what} among 10 stacks"), "ms", None, *few);
+            figures.add(&format!("{what} among 1000 ÷ among 10"), "", Some(2.0), many / few);
+        }
         Ok(())
     }
 

@@ -44,8 +44,8 @@ enum Benchmark {
     Cloudinit,
     /// Time from a key to its file, and templates over many keys, compared with confd
     Confd(confd::Options),
-    /// Bytes and time of a deploy, and the delay of a log line
-    Daily,
+    /// Bytes and time of a deploy, also among many stacks, and the delay of a log line
+    Daily(daily::Options),
     /// Backups, restores and moves, compared with `cp`, restic and an export; failovers of Patroni
     Data(data::Options),
     /// Many files and a large download by Ignition, and a first boot
@@ -94,7 +94,7 @@ fn run(benchmark: &Benchmark) -> Result<(), LabError> {
         Benchmark::Boot { times } => boot::run(*times),
         Benchmark::Cloudinit => cloudinit::run(),
         Benchmark::Confd(options) => confd::run(options),
-        Benchmark::Daily => daily::run(),
+        Benchmark::Daily(options) => daily::run(options),
         Benchmark::Data(options) => data::run(options),
         Benchmark::Ignition => ignition::run(),
         Benchmark::Isolation => isolation::run(),

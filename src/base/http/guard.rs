@@ -62,6 +62,8 @@ impl Drop for LoginWarning {
 pub enum Guard {
     /// Everybody.
     Open,
+    /// Everybody, but only to read.
+    Reading,
     /// Nobody: other machines reach the port, it is not for anybody, and no clients are named.
     Closed,
     /// Clients with a certificate or a token.
@@ -182,7 +184,8 @@ impl Guard {
     /// Checks whether the client of a request has a right.
     pub fn check<B>(&self, request: &Request<B>, wanted: Right) -> Result<(), Refusal> {
         let list = match self {
-            Self::Open => return Ok(()),
+            Self::Reading if wanted > Right::Read => return Err(Refusal::ReadOnly),
+            Self::Open | Self::Reading => return Ok(()),
             Self::Closed => return Err(Refusal::Closed),
             Self::Known { list } => list,
         };

@@ -18,7 +18,8 @@ use crate::trust::{self, Refusal, Trust, refused};
 use base::http::body;
 use base::http::upgrade::{self, Upgrade};
 use base::net::tls::{CertificateSlot, Role, RoleHolder};
-use rpc::wire::calls::{CallRoute, PROTOCOL};
+use rpc::wire::calls::{CallRoute, PROTOCOL, Topic};
+use rpc::wire::prefixes::FLEET;
 use rpc::wire::trust::{CLIENTS, Call, SECRET_BYTES_MAX, SECRETS};
 use store::auth::v2::KeyAccess;
 
@@ -103,9 +104,10 @@ async fn connect(
         let may_call = |rights: &Rights<'_>| rights.call(machine, topic);
         allowed(trust::decide(&users.member, holder, users.deadline, may_call).await)?;
     }
-    let key = topic.key(machine);
-    let access =
-        KeyAccess { key: &key, names_folder: false, writes: holder.is_none(), recursive: false };
+    let is_registry = topic == Topic::Fleet;
+    let key = &if is_registry { FLEET.to_owned() } else { topic.key(machine) };
+    let writes = holder.is_none();
+    let access = KeyAccess { key, names_folder: is_registry, writes, recursive: is_registry };
     if !users.permits(claim, access).await {
         return refused(LACKS_RIGHT);
     }

@@ -232,6 +232,8 @@ impl Rights<'_> {
     pub(crate) fn call(&self, machine: &str, topic: Topic) -> Verdict {
         match (self.holder.role, topic) {
             (Role::Admin, _) => Ok(()),
+            // A worker could answer anything.
+            (Role::ReadOnly, Topic::Fleet) if machine == ITSELF => Ok(()),
             (Role::ReadOnly, Topic::Logs) => {
                 require(self.person().is_some_and(|it| it.may_read_logs()), Denied::NoLogs)
             }

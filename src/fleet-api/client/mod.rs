@@ -21,12 +21,13 @@ use tokio::time::Instant;
 use crate::wire::JobState;
 use crate::wire::api::{
     AFTER, ErrorBody, Machine, MachineConditions, MachinePage, MetadataPatch, PREFIX, PatchValue,
-    Placement, READING, REPORTS, Rebalance, StatePage, Unit, UnitPage, UnitState,
+    Placement, READING, REPORTS, Rebalance, SOCKET, StatePage, Unit, UnitPage, UnitState,
 };
 use crate::wire::service_api::{AUTHOR, Deploy, Service, ServiceChange};
+use crate::wire::stack::{STACK, is_named_after};
 use base::exit::Hint;
 use base::http::client::{HttpClient, HttpError, Request, Response};
-use base::url::Url;
+use base::url::{Origin, Url};
 
 /// Maximum number of pages in a list. Page numbers in tokens have 16 bits.
 const PAGES_MAX: usize = 65_536;
@@ -47,6 +48,9 @@ pub enum FleetError {
     /// No response. fleet may have executed the request.
     #[error("fleet at {endpoint} does not answer")]
     NoResponse { endpoint: Url, source: io::Error },
+    /// The same for a client that goes through the store.
+    #[error("the cluster does not answer")]
+    Silent(#[source] io::Error),
     #[error("cannot send an invalid request for `{path}` to fleet")]
     InvalidRequest { path: String, source: http::Error },
     #[error("fleet refused: {message} ({code})")]
@@ -69,6 +73,7 @@ impl Hint for FleetError {
                 "run `systemctl status fleet.service` there, or give another address with `fleetctl --endpoint`"
             }
             Self::NoResponse { .. } => "run `systemctl status fleet.service` there",
+            Self::Silent(_) => "check this computer's connection, and then `corebox status`",
             Self::Refused { code: 503, .. } => "check the store with `etcdctl cluster-health`",
             Self::Refused { code: 401, .. } => {
                 "show a token with `fleetctl --token-file`, or a certificate with `fleetctl --cert-file`"
@@ -136,6 +141,8 @@ pub struct FleetClient {
     endpoint: Url,
     deadline: Duration,
     is_patient: bool,
+    /// `true` if `endpoint` is no place that the user knows.
+    is_through_store: bool,
     /// Author of deploys and other changes of services.
     author: String,
 }
@@ -143,7 +150,20 @@ pub struct FleetClient {
 impl FleetClient {
     /// Creates a client with a timeout for each request.
     pub const fn new(http: HttpClient, endpoint: Url, deadline: Duration) -> Self {
-        Self { http, endpoint, deadline, is_patient: false, author: String::new() }
+        Self {
+            http,
+            endpoint,
+            deadline,
+            is_patient: false,
+            is_through_store: false,
+            author: String::new(),
+        }
+    }
+
+    /// Creates one whose network leads from fleet's socket to the store, or through it.
+    pub fn through_store(http: HttpClient, deadline: Duration) -> Self {
+        let endpoint = Url { origin: Origin::unix(SOCKET), target: "/".to_owned() };
+        Self { is_through_store: true, ..Self::new(http, endpoint, deadline) }
     }
 
     /// Names the author of changes of services, for the events.
@@ -244,6 +264,22 @@ impl FleetClient {
         self.one("/services").await
     }
 
+    /// Lists the services [named after](is_named_after) a stack. A daemon of 0.3.0 sends all of them.
+    pub async fn services_named_after(
+        &self,
+        stack: &str,
+    ) -> Result<Option<Vec<Service>>, FleetError> {
+        let all: Option<Vec<Service>> =
+            self.one(&format!("/services?{STACK}={}", encoded(stack))).await?;
+        Ok(all.map(|all| all.into_iter().filter(|it| is_named_after(&it.name, stack)).collect()))
+    }
+
+    /// The same for units.
+    pub async fn units_named_after(&self, stack: &str) -> Result<Vec<Unit>, FleetError> {
+        let all = self.all::<UnitPage>(&format!("/units?{STACK}={}", encoded(stack))).await?;
+        Ok(all.into_iter().filter(|unit| is_named_after(&unit.name, stack)).collect())
+    }
+
     /// Returns a service, by its short or its full name.
     pub async fn service(&self, name: &str) -> Result<Option<Service>, FleetError> {
         self.one(&format!("/services/{}", encoded(name))).await
@@ -333,6 +369,14 @@ impl FleetClient {
                 {
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
+                // Another member may answer. Of the requests of a command, only a POST does not bear repeating.
+                Err(FleetError::Silent(_))
+                    if self.is_patient
+                        && request.method != http::Method::POST
+                        && Instant::now() < until =>
+                {
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
                 result => return result,
             }
         }
@@ -357,6 +401,11 @@ impl FleetClient {
     fn call_error(&self, path: &str, error: HttpError) -> FleetError {
         let endpoint = self.endpoint.clone();
         match error {
+            HttpError::Connect { source, .. } | HttpError::NoAnswer { source, .. }
+                if self.is_through_store =>
+            {
+                FleetError::Silent(source)
+            }
             HttpError::Connect { source, .. } => FleetError::Unreachable { endpoint, source },
             HttpError::NoAnswer { source, .. } => FleetError::NoResponse { endpoint, source },
             HttpError::Malformed { source, .. } => {

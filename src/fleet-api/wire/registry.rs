@@ -573,6 +573,9 @@ pub struct LeaseObject {
     /// Promise of the leader. It ends with the lease, since no other engine repeats it unchecked.
     #[serde(rename = "Feeding", default, skip_serializing_if = "Option::is_none")]
     pub feeding: Option<Feeding>,
+    /// `true` if the registry has so many units that a client should ask a daemon, and not read them all.
+    #[serde(rename = "Large", default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_large: bool,
 }
 
 impl LeaseObject {
@@ -582,6 +585,7 @@ impl LeaseObject {
             machine_id: value.to_owned(),
             version: 0,
             feeding: None,
+            is_large: false,
         })
     }
 }
@@ -617,7 +621,8 @@ mod tests {
         let sevens = ["7"; 20].join(",");
         assert_eq!(json(&job), format!(r#"{{"Name":"a.service","UnitHash":[{sevens}]}}"#));
         assert_eq!(json(&UnitObject { raw: "[A]\n".into() }), r#"{"Raw":"[A]\n"}"#);
-        let lease = LeaseObject { machine_id: "m1".into(), version: 1, feeding: None };
+        let lease =
+            LeaseObject { machine_id: "m1".into(), version: 1, feeding: None, is_large: false };
         assert_eq!(json(&lease), r#"{"MachineID":"m1","Version":1}"#);
         let machine = MachineObject { id: "m1".into(), ..MachineObject::default() };
         let written = r#"{"ID":"m1","PublicIP":"","Metadata":{},"Capabilities":{},"Version":""}"#;
@@ -640,7 +645,7 @@ mod tests {
     fn plain_lease_belongs_to_an_old_engine() {
         assert_eq!(
             LeaseObject::parse("m1"),
-            LeaseObject { machine_id: "m1".into(), version: 0, feeding: None }
+            LeaseObject { machine_id: "m1".into(), version: 0, feeding: None, is_large: false }
         );
     }
 

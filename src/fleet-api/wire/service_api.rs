@@ -2,7 +2,7 @@
 //!
 //! | route | body | effect |
 //! |---|---|---|
-//! | `GET /services`, `GET /services/{name}` | | a list of [`Service`], or one |
+//! | `GET /services`, `GET /services/{name}` | | a list of [`Service`], or one; `?stack=` limits it, and that of `/units` |
 //! | `PUT /services/{unit}` | [`Deploy`] | deploys a file |
 //! | `POST /services/{name}` | [`ServiceChange`] | scales, stops, starts, promotes or rolls back |
 //! | `POST /check` | [`Trial`] | refuses as these deploys would, and changes nothing |

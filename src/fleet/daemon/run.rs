@@ -60,7 +60,7 @@ use rpc::keys::Keys;
 use rpc::keys_http::KeysClient;
 use rpc::members_http::MembersClient;
 use rpc::mirror;
-use rpc::wire::calls::Topic;
+use rpc::wire::calls::{Rank, Topic};
 use rpc::wire::prefixes::SERVICES;
 
 /// Version of fleet with the same formats and protocols.
@@ -226,7 +226,7 @@ fn announce(at: &Address, guard: &Guard) {
             "refusing all requests here because of `tls-secret` or `listen_to_anybody=false`: name \
              clients by `listen_clients` or `listen_cafile` in fleet.conf, or set `listen_to_anybody=true`"
         ),
-        Guard::Open | Guard::Known { .. } => tracing::info!(%at, "serving"),
+        Guard::Open | Guard::Reading | Guard::Known { .. } => tracing::info!(%at, "serving"),
     }
 }
 
@@ -291,14 +291,10 @@ impl Daemon {
         tasks.spawn("drain", |stop| drain::end_after_reboot(writer, machine_id, boot_id, stop));
         let (loaded_units, agent) =
             start_agent(config, context, &me, &registry, address, (&tasks, &registration));
-        if let Some(net) = context.store_net.as_ref().filter(|_| me.features.calls) {
-            let (net, logs) =
-                (way_to_store(net, config).0.net().clone(), Logs::new(registry.clone()));
-            let callee =
-                Callee { keys: registry.keys(), net, machine: me.id.clone(), topic: Topic::Logs };
-            callee.answer(&tasks, move |io, ring| logs.clone().serve(io, ring.rank));
-        }
         let api = Arc::new(ApiHandler::new(registry.clone(), config.token_limit));
+        if let Some(net) = context.store_net.as_ref().filter(|_| me.features.calls) {
+            answer_calls(way_to_store(net, config).0.net(), (&me, &registry), &api, &tasks);
+        }
         let warning = warn_if_unavailable(view.clone(), config.etcd_servers.join(", "));
         tasks.spawn_until_stopped("store-warning", warning);
         Self { me, view, registry, api, loaded_units, agent, tasks, registration }
@@ -376,6 +372,28 @@ impl Daemon {
             .to_string()
         })
     }
+}
+
+/// Serves the calls for logs, and on a member those for the API.
+fn answer_calls(
+    net: &Arc<dyn Net>,
+    (me, registry): (&MachineObject, &RegistryClient),
+    api: &Arc<ApiHandler>,
+    tasks: &Tasks,
+) {
+    let callee =
+        |topic| Callee { keys: registry.keys(), net: net.clone(), machine: me.id.clone(), topic };
+    let logs = Logs::new(registry.clone());
+    callee(Topic::Logs).answer(tasks, move |io, ring| logs.clone().serve(io, ring.rank));
+    if me.features.worker {
+        return;
+    }
+
+    let (current, stop) = (watch::channel(Some(api.clone())).1, tasks.stopping());
+    callee(Topic::Fleet).answer(tasks, move |io, ring| {
+        let guard = if ring.rank == Rank::Admin { Guard::Open } else { Guard::Reading };
+        listen::http1_connection(io, server::router(current.clone(), guard), stop.clone())
+    });
 }
 
 async fn stop(tasks: Tasks) {

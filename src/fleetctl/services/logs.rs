@@ -196,12 +196,10 @@ async fn sources(
     let source = |it: &Machine| (it.id.clone(), it.name().to_owned(), hosts.contains(&it.id));
     let machines = logs::machines(machines.iter().map(source));
 
-    let Some(end) = stack.map(|stack| format!(".{stack}")) else {
+    let Some(stack) = stack.filter(|stack| !stack.is_empty()) else {
         return Ok(Sources { machines, units: Vec::new() });
     };
-    let services = client.services().await?.unwrap_or_default().into_iter().map(|it| it.name);
-    Ok(Sources {
-        machines,
-        units: services.filter(|name| short_name(name).ends_with(&end)).collect(),
-    })
+    let services = client.services_named_after(stack).await?.unwrap_or_default().into_iter();
+    let units = services.map(|it| it.name).filter(|name| short_name(name).contains('.'));
+    Ok(Sources { machines, units: units.collect() })
 }

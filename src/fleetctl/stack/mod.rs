@@ -89,7 +89,7 @@ impl Session {
         let sources = Sources::new(&deploy.supply);
         let name = self.told(sources.name(&deploy.request))?;
         self.permit(&name)?;
-        self.services().await?;
+        self.told(self.cluster().services_named_after(&name).await)?;
 
         let work = async |session: &mut Self| {
             Box::pin(session.deploy_alone((&name, &sources), &deploy)).await
@@ -266,7 +266,7 @@ impl Session {
     }
 
     pub(crate) async fn destroy_named_stack(&mut self, stack: &str) -> CommandResult {
-        self.services().await?;
+        self.told(self.cluster().services_named_after(stack).await)?;
         self.client.become_patient();
 
         let held = self.take_lock(lock::of_stack(stack), "Error destroying").await?;

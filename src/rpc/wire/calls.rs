@@ -29,6 +29,8 @@ pub enum Topic {
     Images,
     /// Commands that a member runs for the role `deploy`.
     Stacks,
+    /// fleet's API, for a registry that is too large for each client to read.
+    Fleet,
 }
 
 /// Value of a key in [`CALLS`].
@@ -73,6 +75,7 @@ impl Topic {
             Self::Logs => "logs",
             Self::Images => "images",
             Self::Stacks => "stacks",
+            Self::Fleet => "fleet",
         }
     }
 
@@ -86,7 +89,7 @@ impl<'a> CallRoute<'a> {
     pub fn parse(path: &'a str) -> Option<Self> {
         match path.strip_prefix(API)?.split('/').collect::<Vec<_>>()[..] {
             ["calls", machine, word] if machine == ITSELF || is_machine_id(machine) => {
-                let all = [Topic::Logs, Topic::Images, Topic::Stacks];
+                let all = [Topic::Logs, Topic::Images, Topic::Stacks, Topic::Fleet];
                 let topic = all.into_iter().find(|it| it.word() == word)?;
                 Some(Self::Call { machine, topic })
             }

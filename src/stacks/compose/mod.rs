@@ -131,7 +131,7 @@ pub struct Known {
     pub built: BTreeMap<String, String>,
     /// Secret from which those of the stack get their names; `None` on a cluster without secrets.
     pub salt: Option<Vec<u8>>,
-    /// Names of the cluster's secrets. Units get the logins of their registries.
+    /// Names of secrets that the cluster has. Units get the logins of their registries.
     pub secrets: BTreeSet<String>,
     /// Units of the stack's deployed versions, by their names.
     pub deployed: BTreeMap<String, UnitFile>,

@@ -145,6 +145,7 @@ fn project_runs_from_its_dockerfile_and_its_logs_need_no_ssh() {
     });
     steps.step("only those who may read logs do", || readers(&site));
     steps.step("a CI job builds and deploys with the role for that", || ci_job(&site));
+    steps.step("among many units, a context asks a member", || crowd(&site));
     steps.step("a worker pulls only its own images", || doors(&site));
     steps.step("a machine is lost while the laptop is off", || {
         site.0.cluster.remove(LAPTOP);
@@ -262,6 +263,22 @@ fn ci_job(site: &Site) {
         quoted(&request)
     );
     assert!(site.develop(&script).contains("this context only sends images"));
+}
+
+/// The later steps run among these units too.
+fn crowd(site: &Site) {
+    site.run(
+        r"mkdir crowd; cd crowd
+        for number in $(seq 100); do
+            printf '[Unit]\nX-Stack=idle\n[Service]\nExecStart=/bin/echo marker\n' > idle-$number.service
+        done; fleetctl submit *",
+    );
+    site.until("corebox ps app && etcdctl ls /_corebox/calls | grep -e -fleet");
+
+    let shown = |context: &str| site.run(&format!("COREBOX_CONTEXT={context} fleetctl cat idle-1"));
+    assert!(shown("shop").contains("marker"));
+    assert!(shown("plain").contains("ExecStart=") && !shown("plain").contains("marker"));
+    site.run("{ corebox scale --context plain web.app 3 || true; } 2>&1 | grep 'only read'");
 }
 
 fn doors(site: &Site) {

@@ -32,6 +32,7 @@ use fleet_api::wire::names::NameError;
 use fleet_api::wire::registry::{Features, JobState, MachineObject, StateObject};
 use fleet_api::wire::schedule::Schedule;
 use fleet_api::wire::service_api::AUTHOR;
+use fleet_api::wire::stack::{STACK, is_named_after};
 use fleet_api::wire::{UnitName, UnitOption};
 use rpc::document;
 use rpc::keys::KeysFailure;
@@ -130,7 +131,8 @@ impl ApiHandler {
     pub(super) fn units(&self, request: &ApiRequest) -> HandlerResult {
         let page = self.page(request)?;
         Ok(self.view.read(|cluster| {
-            let (jobs, next_page_token) = self.page_of(page, cluster.jobs_after(page.after));
+            let jobs = cluster.jobs_after(page.after).filter(|(name, _)| request.asks_for(name));
+            let (jobs, next_page_token) = self.page_of(page, jobs);
             let units =
                 jobs.iter().map(|(name, job)| self.unit_entity(cluster, name, job)).collect();
             ApiResponse::json(&UnitPage { units, next_page_token })
@@ -448,6 +450,11 @@ impl ApiHandler {
 }
 
 impl ApiRequest {
+    /// Returns `false` if a list is limited to a stack, and a unit is not named after that.
+    pub(super) fn asks_for(&self, unit: &str) -> bool {
+        self.parameter(STACK).is_none_or(|stack| is_named_after(unit, stack))
+    }
+
     /// Refuses a body that is not declared as JSON, as that of a form on a foreign web page.
     pub(super) fn check_type(&self) -> Result<(), ApiResponse> {
         let [content_type] = &self.content_types[..] else {

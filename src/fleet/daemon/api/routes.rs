@@ -70,7 +70,7 @@ impl Default for Routes {
             .route("/conditions", get(async |call: Call| call.api.conditions()))
             .route("/placement/{name}", get(async |call: Call| call.api.placement(&call.name)))
             .route("/rebalance", rebalance)
-            .route("/services", get(async |call: Call| call.api.services()))
+            .route("/services", get(async |call: Call| call.api.services(&call.request)))
             .route("/services/{name}", service)
             .route("/stacks", get(async |call: Call| call.api.stacks()))
             .route("/stacks/{name}", stack)

@@ -31,9 +31,10 @@ pub(super) const ATTEMPTS_MAX: u32 = 20;
 pub(super) const CONFLICT_DELAY: Duration = Duration::from_millis(50);
 
 impl ApiHandler {
-    pub(super) fn services(&self) -> ApiResponse {
+    pub(super) fn services(&self, request: &ApiRequest) -> ApiResponse {
         self.view().read(|cluster| {
-            let services = cluster.services().all().map(|service| entity(cluster, service));
+            let asked = cluster.services().all().filter(|it| request.asks_for(it.name.as_str()));
+            let services = asked.map(|service| entity(cluster, service));
             ApiResponse::json(&services.collect::<Vec<_>>())
         })
     }

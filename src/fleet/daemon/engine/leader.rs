@@ -32,6 +32,9 @@ use base::clock::Clock;
 use fleet_api::wire::registry::{ENGINE_VERSION, LeaseObject, MachineObject};
 use rpc::keys::{Expect, KeysFailure};
 
+/// Most units of a registry that a client reads whole. That saves it a round trip for each request.
+const SMALL_UNITS_MAX: usize = 100;
+
 /// Concurrent writes of decisions.
 const CONCURRENT_WRITES_MAX: usize = 16;
 /// Maximum number of decisions before the lease is checked again.
@@ -375,8 +378,9 @@ impl Engine {
 
     async fn write_lease(&self, expect: Expect, wait: Duration) -> Result<HeldLease, KeysFailure> {
         let feeding = self.view.read(|cluster| self.feeder.promise(cluster));
-        let lease =
-            LeaseObject { machine_id: self.machine.clone(), version: ENGINE_VERSION, feeding };
+        let is_large = self.view.read(|cluster| cluster.jobs().nth(SMALL_UNITS_MAX).is_some());
+        let machine_id = self.machine.clone();
+        let lease = LeaseObject { machine_id, version: ENGINE_VERSION, feeding, is_large };
         let ttl = lease::ttl(self.interval) + wait;
         // The TTL counts from before the request, so that the lease does not expire earlier than
         // expected.

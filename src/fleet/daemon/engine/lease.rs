@@ -89,7 +89,8 @@ mod tests {
     use super::*;
 
     fn found(machine: &str, version: u64) -> StoredLease {
-        let lease = LeaseObject { machine_id: machine.into(), version, feeding: None };
+        let lease =
+            LeaseObject { machine_id: machine.into(), version, feeding: None, is_large: false };
         StoredLease { lease, index: 7, left: Duration::from_secs(4) }
     }
 

@@ -64,6 +64,7 @@ pub(super) const MACHINE_CALLS: &[(CallRoute<'_>, &[Role])] = &[
     (CallRoute::Call { machine: ITSELF, topic: Topic::Logs }, &[Role::Admin]),
     (CallRoute::Call { machine: ITSELF, topic: Topic::Images }, &[Role::Admin]),
     (CallRoute::Call { machine: ITSELF, topic: Topic::Stacks }, &[Role::Admin]),
+    (CallRoute::Call { machine: ITSELF, topic: Topic::Fleet }, &[Role::Admin, Role::ReadOnly]),
     (CallRoute::Answer { id: "unknown" }, &[]),
 ];
 
