@@ -67,6 +67,8 @@ pub(crate) enum ArgumentError {
     NoProject,
     #[error("{0}")]
     Project(Note),
+    #[error("`{name}` is not of the stack {stack}, which `--name` chooses; leave one of them out")]
+    TwoStacks { name: String, stack: String },
     #[error("write `SERVICE NUMBER`, or `SERVICE=NUMBER`")]
     Scale,
     #[error("Provide a single argument")]

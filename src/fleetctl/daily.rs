@@ -354,16 +354,30 @@ impl Arguments<'_> {
             Err(_) if name.is_some() && !self.has_project_flags() => None,
             project => Some(project?),
         };
-        Ok((Subject { name, project }, verb))
+
+        let subject = Subject { name, project };
+        match (&subject.name, &subject.project) {
+            (Some(name), Some(Project { stack, .. }))
+                if !self.words("stack").is_empty() && subject.stack() != *stack =>
+            {
+                Err(ArgumentError::TwoStacks { name: name.clone(), stack: stack.clone() })
+            }
+            _ => Ok((subject, verb)),
+        }
     }
 }
 
 #[cfg(test)]
 pub(crate) fn invocation(typed: &str) -> Invocation {
+    parse(typed).unwrap()
+}
+
+#[cfg(test)]
+fn parse(typed: &str) -> Result<Invocation, ArgumentError> {
     let command = Command::new("corebox").no_binary_name(true).subcommands(commands());
     let matches = command.try_get_matches_from(typed.split_whitespace()).unwrap();
     let (verb, matches) = matches.subcommand().unwrap();
-    Arguments { matches, environment: &|_| None }.daily(verb).unwrap().0
+    Arguments { matches, environment: &|_| None }.daily(verb).map(|(invocation, _)| invocation)
 }
 
 #[cfg(test)]
@@ -381,6 +395,14 @@ mod tests {
 
         assert_eq!(find_file(root.path()).unwrap(), "compose.yaml");
         assert!(find_file(&inner).unwrap().ends_with("/app/docker-compose.yml"));
+    }
+
+    #[test]
+    fn flag_and_argument_must_name_one_stack() {
+        assert!(parse("stop --name staging web.staging@1").is_ok());
+
+        let refusal = parse("stop --name staging web.shop").unwrap_err().to_string();
+        assert!(refusal.starts_with("`web.shop` is not of the stack staging"), "{refusal}");
     }
 
     #[test]

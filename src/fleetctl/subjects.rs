@@ -81,7 +81,7 @@ impl Subject {
     }
 
     /// Returns the stack that it names, or to which its service belongs by its name. It is empty for all services.
-    fn stack(&self) -> String {
+    pub(crate) fn stack(&self) -> String {
         let Some(name) = self.qualified().or(self.name.clone()) else {
             return self.project.as_ref().map_or_default(|project| project.stack.clone());
         };
