@@ -20,6 +20,7 @@ use base::net::TokioNet;
 use base::net::tls::{Holder, TlsFiles, Trust};
 use base::url::Url;
 use rpc::document::{self, ABSENT};
+use rpc::endpoints::Endpoints;
 use rpc::keys::Keys;
 use rpc::keys_http::KeysClient;
 use rpc::members_http::{Change, Member, MembersClient};
@@ -52,6 +53,7 @@ pub struct Store {
 impl Store {
     /// Returns the clients of these endpoints.
     pub fn of(http: HttpClient, endpoints: Vec<Url>) -> Self {
+        let endpoints = Endpoints::from(endpoints);
         let keys = KeysClient::new(http.clone(), endpoints.clone()).with_deadline(TIMEOUT);
         Self {
             keys,
@@ -154,11 +156,12 @@ impl Store {
         let advertised = advertised.filter_map(|url| url.parse::<Url>().ok());
         let mut urls: Vec<_> =
             advertised.map(|url| Url { origin: url.origin.with_tls(), ..url }).collect();
-        let mut others = self.api.endpoints.clone();
+        let mut others = self.api.endpoints.to_vec();
         others.retain(|url| !urls.contains(url));
         urls.extend(others);
         let ask = async |url: &Url| {
-            let client = TrustClient { http: self.api.http.clone(), endpoints: vec![url.clone()] };
+            let client =
+                TrustClient { http: self.api.http.clone(), endpoints: vec![url.clone()].into() };
             client.call::<MemberStatus>(call, "", &()).await
         };
         let answers = join_all(urls.iter().map(ask)).await;
@@ -182,7 +185,8 @@ impl Store {
     /// Returns the status of each endpoint that gives one in time.
     pub async fn statuses(&self) -> Vec<MemberStatus> {
         let ask = async |url: &Url| {
-            let client = TrustClient { http: self.api.http.clone(), endpoints: vec![url.clone()] };
+            let client =
+                TrustClient { http: self.api.http.clone(), endpoints: vec![url.clone()].into() };
             timeout(STATUS_TIMEOUT, client.call(Call::Status, "", &())).await.ok()?.ok()
         };
         join_all(self.api.endpoints.iter().map(ask)).await.into_iter().flatten().collect()

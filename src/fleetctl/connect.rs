@@ -65,8 +65,10 @@ pub(crate) async fn open(
     let is_direct = is_secured && settings.tunnel.is_none();
     let members = if is_direct { settings.endpoints.clone() } else { Vec::new() };
     let shells = Shells { ssh: Some(ssh), port: settings.ssh_port, members };
-    let vault = is_secured.then(|| vault(&settings, &http));
-    Ok(Connections { client: client(settings, http, tasks).await?, shells, vault })
+
+    let vault = vault(&settings, http);
+    let client = client(settings, &vault, tasks).await?;
+    Ok(Connections { client, shells, vault: is_secured.then_some(vault) })
 }
 
 /// Returns clients of HTTP and SSH that go through the tunnel, if there is one.
@@ -92,17 +94,18 @@ pub(crate) async fn route(
     Ok((HttpClient::new(net).with_login(login.as_ref()), ssh))
 }
 
+/// Returns the client of fleet. It asks the same member first as the `vault`.
 pub(crate) async fn client(
     settings: Settings,
-    http: HttpClient,
+    vault: &Vault,
     tasks: &Tasks,
 ) -> Result<FleetClient, ConnectError> {
     let (author, delegates) = (author(&settings), settings.delegates());
     let is_standard = settings.driver == Driver::Etcd(RegistryPaths::default());
     let takes_calls = is_standard && settings.endpoints[0].origin.is_encrypted();
-    let caller = takes_calls.then(|| vault(&settings, &http).caller());
+    let caller = takes_calls.then(|| vault.caller());
 
-    let Settings { mut endpoints, deadline, .. } = settings;
+    let (TrustClient { http, endpoints }, deadline) = (vault.trust.clone(), settings.deadline);
     let client = match settings.driver {
         Driver::Etcd(paths) if !delegates => {
             // One request leaves time for several members.
@@ -110,7 +113,7 @@ pub(crate) async fn client(
             let direct = Box::pin(direct::client(keys, caller, paths, deadline, tasks));
             direct.await.map_err(ConnectError::Store)?
         }
-        Driver::Api | Driver::Etcd(_) => FleetClient::new(http, endpoints.swap_remove(0), deadline),
+        Driver::Api | Driver::Etcd(_) => FleetClient::new(http, endpoints[0].clone(), deadline),
     };
     Ok(client.with_author(author))
 }
@@ -160,8 +163,8 @@ pub(crate) async fn forward(net: &dyn Net, socket: &Path) -> io::Result<()> {
 }
 
 /// Returns the clients for the secrets in the store.
-pub(crate) fn vault(settings: &Settings, http: &HttpClient) -> Vault {
-    let trust = TrustClient { http: http.clone(), endpoints: settings.endpoints.clone() };
-    let keys = KeysClient::new(http.clone(), settings.endpoints.clone());
+pub(crate) fn vault(settings: &Settings, http: HttpClient) -> Vault {
+    let trust = TrustClient { http: http.clone(), endpoints: settings.endpoints.clone().into() };
+    let keys = KeysClient::new(http, trust.endpoints.clone());
     Vault { keys: Arc::new(keys.with_deadline(settings.deadline)), trust }
 }

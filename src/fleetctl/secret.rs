@@ -170,8 +170,8 @@ pub(crate) async fn run(
     }
 
     let (http, _) = connect::route(&settings, net, tasks, output).await?;
-    let vault = connect::vault(&settings, &http);
-    let fleet = connect::client(settings, http, tasks);
+    let vault = connect::vault(&settings, http);
+    let fleet = connect::client(settings, &vault, tasks);
     let units = async { Ok::<_, SecretError>(fleet.await?.units().await?) };
     match verb {
         Verb::Set(name) => {

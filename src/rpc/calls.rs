@@ -3,7 +3,6 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
@@ -12,6 +11,7 @@ use http::StatusCode;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
+use crate::endpoints::Endpoints;
 use crate::keys::Keys;
 use crate::mirror::{self, Change};
 use crate::wire::calls::{ANSWER_TIMEOUT, CallRoute, ITSELF, PROTOCOL, Ring, Topic};
@@ -49,27 +49,23 @@ pub enum CallError {
 #[derive(Debug, Clone)]
 pub struct Caller {
     net: Arc<dyn Net>,
-    members: Vec<Url>,
-    /// Place of the member that has last put a call through.
-    first: Arc<AtomicUsize>,
+    members: Endpoints,
 }
 
 impl Caller {
     /// `net` shows the person's certificate.
-    pub fn new(net: Arc<dyn Net>, members: Vec<Url>) -> Self {
-        Self { net, members, first: Arc::default() }
+    pub fn new(net: Arc<dyn Net>, members: impl Into<Endpoints>) -> Self {
+        Self { net, members: members.into() }
     }
 
     /// Connects to a daemon of a machine, through any member.
     pub async fn call(&self, machine: &str, topic: Topic) -> Result<Box<dyn Io>, CallError> {
-        let (first, count) = (self.first.load(Ordering::Relaxed), self.members.len());
         let (mut causes, mut distrust) = (Vec::new(), None);
 
-        for place in (first..count).chain(0..first) {
-            let member = &self.members[place];
+        for (place, member) in self.members.in_turn() {
             match connect(&*self.net, member, CallRoute::Call { machine, topic }).await {
                 Ok(io) => {
-                    self.first.store(place, Ordering::Relaxed);
+                    self.members.move_to(place);
                     return Ok(io);
                 }
                 Err(CallError::NoMember(why)) => causes.push(format!("{}: {why}", member.origin)),
@@ -86,16 +82,22 @@ impl Caller {
     /// Connects to a daemon on the machine of any member. It does not wait for a member that is down.
     pub async fn call_any_member(&self, topic: Topic) -> Result<Box<dyn Io>, CallError> {
         let route = CallRoute::Call { machine: ITSELF, topic };
-        let attempt = |member| connect(&*self.net, member, route).map(move |call| (member, call));
-        let (mut waiting, mut attempts) = (self.members.iter(), FuturesUnordered::new());
+        let attempt =
+            |(place, member)| connect(&*self.net, member, route).map(move |call| (place, call));
+        let (mut waiting, mut attempts) = (self.members.in_turn(), FuturesUnordered::new());
 
         let mut causes = Vec::new();
         while causes.len() < self.members.len() {
             attempts.extend(waiting.next().map(attempt));
             match tokio::time::timeout(TURN_DELAY, attempts.next()).await {
-                Ok(Some((_, Ok(io)))) => return Ok(io),
+                Ok(Some((place, Ok(io)))) => {
+                    self.members.move_to(place);
+                    return Ok(io);
+                }
                 Ok(Some((_, Err(refusal @ CallError::Refused(_))))) => return Err(refusal),
-                Ok(Some((member, Err(why)))) => causes.push(format!("{}: {why}", member.origin)),
+                Ok(Some((place, Err(why)))) => {
+                    causes.push(format!("{}: {why}", self.members[place].origin));
+                }
                 Ok(None) | Err(_) => {}
             }
         }
@@ -104,7 +106,7 @@ impl Caller {
 
     /// Returns a network for each member, on which any address leads to a daemon of that member's machine.
     pub fn lines(&self, topic: Topic) -> impl Iterator<Item = (&Url, Arc<dyn Net>)> {
-        self.members.iter().map(move |member| {
+        self.members.in_turn().map(move |(_, member)| {
             let line = Line { caller: self.clone(), member: Some(member.clone()), topic };
             (member, Arc::new(line) as Arc<dyn Net>)
         })

@@ -12,7 +12,7 @@
 
 use std::fmt::Write as _;
 use std::ops::ControlFlow;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use form_urlencoded::Serializer;
@@ -20,9 +20,9 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use http::{HeaderMap, Method};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::endpoints::Endpoints;
 use crate::keys::{Call, Delete, Expect, Keys, KeysFailure, KeysResponse, Read, SecretCall, Write};
 use crate::trust_http::TrustClient;
 use crate::wire::keys_v2::{BATCH, Code, Event, KeysError, RENEW};
@@ -167,14 +167,10 @@ fn encoded(pairs: &[(&'static str, String)]) -> String {
 #[derive(Debug)]
 pub struct KeysClient {
     http: HttpClient,
-    endpoints: Vec<Url>,
+    endpoints: Endpoints,
     deadline: Duration,
     /// `None` if only one endpoint is asked at a time.
     hedge_delay: Option<Duration>,
-    /// Position of the endpoint to try first.
-    last_good: AtomicUsize,
-    /// Signals that an endpoint has failed a request. Watches leave it too.
-    moved: Notify,
     /// ID of the cluster that has answered last; 0 before the first answer.
     cluster: AtomicU64,
     cluster_changes: AtomicU64,
@@ -182,14 +178,12 @@ pub struct KeysClient {
 
 impl KeysClient {
     /// Creates a client for a store with these endpoints.
-    pub const fn new(http: HttpClient, endpoints: Vec<Url>) -> Self {
+    pub fn new(http: HttpClient, endpoints: impl Into<Endpoints>) -> Self {
         Self {
             http,
-            endpoints,
+            endpoints: endpoints.into(),
             deadline: TIMEOUT,
             hedge_delay: Some(HEDGE_DELAY),
-            last_good: AtomicUsize::new(0),
-            moved: Notify::const_new(),
             cluster: AtomicU64::new(0),
             cluster_changes: AtomicU64::new(0),
         }
@@ -220,7 +214,7 @@ impl KeysClient {
         deadline: Duration,
         hedge_delay: Option<Duration>,
     ) -> Result<KeysResponse, KeysFailure> {
-        let mut unasked = self.in_order();
+        let mut unasked = self.endpoints.in_turn();
         let mut calls = FuturesUnordered::new();
         let mut last = None;
         loop {
@@ -240,9 +234,7 @@ impl KeysClient {
                     // A member without a quorum would leave every further write unanswered too.
                     let is_silent = matches!(answer, Err(KeysFailure::Unknown { .. }));
                     let next = (number + usize::from(is_silent)) % self.endpoints.len();
-                    if self.last_good.swap(next, Ordering::Relaxed) != next {
-                        self.moved.notify_waiters();
-                    }
+                    self.endpoints.move_to(next);
                     return answer;
                 }
                 Verdict::Continue(failure) => last = Some(failure),
@@ -268,7 +260,7 @@ impl KeysClient {
             let polled = tokio::select! {
                 biased;
                 polled = poll => polled,
-                () = self.moved.notified() => continue,
+                () = self.endpoints.moved() => continue,
             };
             match polled {
                 // There was no event, or the server is dead. The next poll fails if the server is
@@ -283,7 +275,7 @@ impl KeysClient {
     /// Polls once. The server may end the poll without an event.
     async fn poll(&self, request: KeysRequest, from: &mut u64) -> Result<Vec<Event>, KeysFailure> {
         let mut last = None;
-        for (number, endpoint) in self.in_order() {
+        for (number, endpoint) in self.endpoints.in_turn() {
             let opened = self.http.open(&endpoint.origin, request.encode(endpoint)).await;
             let mut streaming = match opened {
                 Ok(streaming) => streaming,
@@ -292,7 +284,7 @@ impl KeysClient {
                     continue;
                 }
             };
-            self.last_good.store(number, Ordering::Relaxed);
+            self.endpoints.prefer(number);
             self.note_cluster(&streaming.headers);
             if let Some(searched) = index_of(&streaming.headers) {
                 // The server has no matching events up to this index.
@@ -322,15 +314,6 @@ impl KeysClient {
         if ![0, id].contains(&self.cluster.swap(id, Ordering::Relaxed)) {
             self.cluster_changes.fetch_add(1, Ordering::Relaxed);
         }
-    }
-
-    fn in_order(&self) -> impl Iterator<Item = (usize, &Url)> {
-        let count = self.endpoints.len();
-        let first = self.last_good.load(Ordering::Relaxed);
-        (0..count).map(move |step| {
-            let number = (first + step) % count;
-            (number, &self.endpoints[number])
-        })
     }
 
     /// Returns the error for a failure of all endpoints, with the cause at the last one.
@@ -443,8 +426,7 @@ impl Keys for KeysClient {
     }
 
     fn secret<'a>(&'a self, name: &'a str) -> SecretCall<'a> {
-        let endpoints = self.in_order().map(|(_, endpoint)| endpoint.clone()).collect();
-        let client = TrustClient { http: self.http.clone(), endpoints };
+        let client = TrustClient { http: self.http.clone(), endpoints: self.endpoints.clone() };
         Box::pin(async move { client.secret(name).await })
     }
 
@@ -538,6 +520,21 @@ mod tests {
         let first = store.member(FIRST, vec![]).await;
         client.put("/a", Write::set("1")).await.unwrap();
         assert_eq!((first.connections(), second.requests().len()), (0, 2));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn clients_of_one_command_wait_for_a_silent_member_once() {
+        let store = Store::new();
+        let first = store.member(FIRST, vec![Reply::Hang]).await;
+        let secret = || Reply::ok(r#""YQ==""#);
+        store.member(SECOND, vec![secret(), secret(), Reply::ok(EVENT)]).await;
+
+        let client = store.client();
+        for _ in 0..2 {
+            assert_eq!(client.secret("a").await.unwrap(), b"a");
+        }
+        client.put("/a", Write::set("1")).await.unwrap();
+        assert_eq!(first.connections(), 1);
     }
 
     #[tokio::test(start_paused = true)]

@@ -13,6 +13,7 @@
 pub mod balancers;
 pub mod calls;
 pub mod document;
+pub mod endpoints;
 pub mod keys;
 pub mod keys_contract;
 pub mod keys_http;

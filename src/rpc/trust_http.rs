@@ -11,12 +11,12 @@ use http::StatusCode;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::endpoints::Endpoints;
 use crate::wire::trust::{API, Call};
 use base::exit::chain;
 use base::http::client::{HttpClient, Request};
 use base::net::tls::{Authorities, ClientTls, ClientTlsOptions, SecureNet};
 use base::net::{Net, TokioNet};
-use base::url::Url;
 
 /// Timeout for a call to one member: it gives up a write after seven seconds.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -45,7 +45,7 @@ pub fn joining(authority: &str) -> Arc<dyn Net> {
 #[derive(Debug, Clone)]
 pub struct TrustClient {
     pub http: HttpClient,
-    pub endpoints: Vec<Url>,
+    pub endpoints: Endpoints,
 }
 
 impl TrustClient {
@@ -59,7 +59,7 @@ impl TrustClient {
         let (_, method, path) =
             Call::ALL.into_iter().find(|row| row.0 == call).unwrap_or(Call::ALL[0]);
         let mut causes = Vec::new();
-        for endpoint in &self.endpoints {
+        for (place, endpoint) in self.endpoints.in_turn() {
             let target = endpoint.below(&format!("{API}{path}{name}"));
             let mut request =
                 Request::new(method.parse().unwrap_or_default(), target).within(TIMEOUT);
@@ -77,6 +77,7 @@ impl TrustClient {
             if response.status.is_success()
                 && let Ok(result) = serde_json::from_slice(&response.body)
             {
+                self.endpoints.move_to(place);
                 return Ok(result);
             }
             let answer: serde_json::Value =

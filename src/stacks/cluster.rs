@@ -22,6 +22,7 @@ use fleet_api::wire::service_api::Service;
 use fleet_api::wire::{UnitFile, UnitName};
 use rpc::calls::Caller;
 use rpc::document;
+use rpc::endpoints::Endpoints;
 use rpc::keys::{Keys, KeysFailure, Write};
 use rpc::keys_http::KeysClient;
 use rpc::trust_http::TrustClient;
@@ -126,7 +127,7 @@ impl Vault {
             HttpClient::new(TlsFiles { authorities, certificate, key }.secure(net, Trust::Known)?);
 
         let origin = Origin::tcp("127.0.0.1", CLIENT_PORT).with_tls();
-        let endpoints = vec![Url { origin, target: "/".into() }];
+        let endpoints = Endpoints::from(vec![Url { origin, target: "/".into() }]);
         let keys = KeysClient::new(http.clone(), endpoints.clone()).with_deadline(LOCAL_TIMEOUT);
         Ok(Self { keys: Arc::new(keys), trust: TrustClient { http, endpoints } })
     }

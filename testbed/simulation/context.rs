@@ -39,7 +39,8 @@ impl ClientContext {
     #[must_use]
     pub fn keys(&self, timeout: Duration) -> KeysClient {
         let urls = self.urls.values();
-        let urls = urls.map(|url| url.parse().expect("the simulation makes valid URLs")).collect();
+        let urls: Vec<_> =
+            urls.map(|url| url.parse().expect("the simulation makes valid URLs")).collect();
         KeysClient::new(HttpClient::new(Arc::new(TurmoilNet)), urls).with_deadline(timeout)
     }
 

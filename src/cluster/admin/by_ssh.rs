@@ -257,7 +257,7 @@ impl Owner<'_> {
             address,
             host_key,
             familiarity,
-            members: store.api.endpoints.clone(),
+            members: store.api.endpoints.to_vec(),
         };
         let gift = if is_worker { "a token" } else { "the cluster's secret" };
         self.output.line(format_args!("This machine gets {gift}, and reboots:\n{}", target.line()));

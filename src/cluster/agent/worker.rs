@@ -187,7 +187,7 @@ impl Worker<'_> {
             keys: self.identity.public_keys()?,
         };
         let certified: Certified =
-            TrustClient { http, endpoints }.call(Call::Join, "", &join).await?;
+            TrustClient { http, endpoints: endpoints.into() }.call(Call::Join, "", &join).await?;
         let Some(joined) = self.identity.joined(&self.token.authority, &certified) else {
             return invalid(
                 "the member has sent other certificates than this machine has asked for",

@@ -125,11 +125,11 @@ impl Securing {
     /// Returns `true` if each member answers by TLS on both ports, and none has plain clients.
     async fn all_are_ready(&self, ignores_clients: bool) -> bool {
         for (_, peer, published) in self.member().members_published() {
-            let endpoints = encrypted(&published.client_urls)
+            let endpoints: Vec<_> = encrypted(&published.client_urls)
                 .iter()
                 .filter_map(|url| url.parse().ok())
                 .collect();
-            let client = TrustClient { http: self.http.clone(), endpoints };
+            let client = TrustClient { http: self.http.clone(), endpoints: endpoints.into() };
             let status = client.call::<MemberStatus>(Call::Status, "", &()).await;
             if !status.is_ok_and(|status| status.is_quiet || ignores_clients)
                 || existing_cluster::query_first(&self.http, &encrypted(&peer.peer_urls))

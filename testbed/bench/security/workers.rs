@@ -114,7 +114,7 @@ impl Site {
         let each = requests.iter().map(async |join| {
             let client = TrustClient {
                 http: HttpClient::new(joining(&authority)),
-                endpoints: vec![url.clone()],
+                endpoints: vec![url.clone()].into(),
             };
             client.call::<Certified>(Call::Join, "", join).await
         });

@@ -264,7 +264,7 @@ async fn lead(daemon: Arc<Daemon>, clock: Arc<Calendar>) {
     let http = HttpClient::new(net.clone());
     let endpoint = Url { origin: Origin::tcp("127.0.0.1", FLEET_PORT), target: "/".to_owned() };
     let fleet = FleetClient::new(http.clone(), endpoint, FLEET_TIMEOUT);
-    let trust = TrustClient { http, endpoints: Vec::new() };
+    let trust = TrustClient { http, endpoints: Vec::new().into() };
 
     let store = Store { keys: daemon.clone(), trust, net };
     contend(Arc::new(Leader::new(daemon.id.clone(), store, fleet, daemon, clock))).await;

@@ -125,7 +125,7 @@ impl<'a> Warden<'a> {
             return;
         }
         if self.followed.is_none() {
-            let keys = Arc::new(store.at(store.api.endpoints.clone()).keys);
+            let keys = Arc::new(store.at(store.api.endpoints.to_vec()).keys);
             let mut both = [NETWORK, ISSUERS].map(|path| Followed {
                 changes: mirror::follow(keys.clone(), path, tasks),
                 values: Values::default(),
