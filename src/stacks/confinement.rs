@@ -5,6 +5,7 @@
 //! **Not here:** the keys that give privileges (`compose/privileges.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::path::Path;
 
 use crate::cluster::Cluster;
@@ -30,6 +31,8 @@ const SYSTEM_PORTS: [u16; 16] = [
     2379, 2380, 2384, 2385, 4001, 6443, 7001, 8181, 8182, 8285, 8472, 9379, 10250, 10256, 51820,
     51821,
 ];
+/// Ports of Kubernetes' Services. Nothing listens on them, so the test of a new port would pass.
+const NODE_PORTS: RangeInclusive<u16> = 30000..=32767;
 
 /// Part of a release that the role `deploy` may not have.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
@@ -131,6 +134,8 @@ impl Claims {
 struct Bounds<'a> {
     stack: &'a str,
     scope: &'a Scope,
+    /// `true` for a rollback, whose secrets exist already.
+    returns: bool,
     /// Claims of its deployed services.
     given: Claims,
     /// Claims of all other units.
@@ -198,11 +203,16 @@ impl Bounds<'_> {
         let networks = networks
             .filter(|name| !self.is_named_after_stack(name) || others.networks.contains(*name));
         let secrets = claims.secrets.difference(&given.secrets);
-        let secrets = secrets.filter(|name| !is_secret_of(self.stack, name));
+        // Long names of stacks give their secrets the same start.
+        let is_own = |name: &String| {
+            service.secrets.contains_key(name) || (self.returns && is_secret_of(self.stack, name))
+        };
+        let secrets = secrets.filter(|name| !is_own(name));
         let mut ports = claims.ports.difference(&given.ports).copied();
         let port = ports.find(|port| {
             port.number < PORT_MIN
                 || SYSTEM_PORTS.contains(&port.number)
+                || NODE_PORTS.contains(&port.number)
                 || others.ports.contains(port)
         });
 
@@ -274,6 +284,7 @@ impl Facts {
         Bounds {
             stack: &stack.name,
             scope,
+            returns: self.returns_to.is_some(),
             directories: known.filter(|name| is_below(&stack.name, name)).cloned().collect(),
             given,
             others: Claims::of(others),

@@ -7,7 +7,7 @@
 
 use crate::compose::draft::{Draft, Kind, Network};
 use crate::compose::tree::{Item, Value};
-use base::docker::image_name::repository_of;
+use base::docker::image_name::registry_of;
 use base::docker::run_line::is_plain;
 use base::url::Url;
 use fleet_api::wire::built;
@@ -116,8 +116,11 @@ fn is_of_container(check: &str) -> bool {
 fn is_own_image(Draft { image, build, is_built_by_other, .. }: &Draft) -> bool {
     let is_id = image.trim_prefix("sha256:").bytes().all(|digit| digit.is_ascii_hexdigit());
     let is_built = build.is_some() || *is_built_by_other;
+    // Loopback has many names.
+    let port = |registry: &str| registry.rsplit_once(':')?.1.parse::<u16>().ok();
+
     image.chars().all(is_plain)
         && image.starts_with(|first: char| first.is_ascii_alphanumeric())
         && !is_id
-        && (is_built || !built::is_own(repository_of(image)))
+        && (is_built || port(&registry_of(image)) != port(built::REGISTRY))
 }

@@ -1,5 +1,6 @@
 //! Puts the services of a stack together: their order, their names, and the data that they share.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -19,6 +20,9 @@ use fleet_api::wire::service::is_dns_name;
 const SERVICES_MAX: usize = 500;
 
 /// Services by their keys, each with its place.
+/// Shortest value that is hidden in a note. Shorter ones are parts of many words.
+const HIDDEN_BYTES_MIN: usize = 6;
+
 type Drafts<'a> = BTreeMap<&'a str, (Draft, &'a Item)>;
 
 /// Translates the files of a request. The result has no services if it has refusals.
@@ -29,7 +33,24 @@ pub fn translate(request: &Request, known: &Known, files: &dyn Files) -> Stack {
     if !stack.notes.refusals.is_empty() {
         stack.services.clear();
     }
+    if request.is_confined {
+        hide_values(&request.stored, &mut stack.notes);
+    }
     stack
+}
+
+/// Replaces the values of variables by their names. A slip in a file would print them into the log of a CI job.
+fn hide_values(variables: &BTreeMap<String, String>, notes: &mut Notes) {
+    let mut all = Vec::from_iter(variables.iter().filter(|it| it.1.len() >= HIDDEN_BYTES_MIN));
+    all.sort_by_key(|(_, value)| Reverse(value.len()));
+    let hide = |text: String| {
+        all.iter().fold(text, |text, (name, value)| text.replace(*value, &format!("${{{name}}}")))
+    };
+
+    for notes in [&mut notes.warnings, &mut notes.refusals] {
+        let hidden = |note: Note| Note { file: hide(note.file), text: hide(note.text), ..note };
+        *notes = std::mem::take(notes).into_iter().map(hidden).collect();
+    }
 }
 
 fn fill(

@@ -139,6 +139,7 @@ async fn key_that_reaches_beyond_its_container_is_refused() {
         "image: 3fa9",
         "image: 'sha256:3fa9'",
         "image: '127.0.0.1:2385/bank-web'",
+        "image: 'localhost:02385/bank-web'",
         "x-service: {HealthCheck: 'exec:id'}",
         "x-service: {HealthCheck: 'http://192.0.2.1/'}",
         "x-service: {Data: bank_db}",
@@ -168,7 +169,11 @@ async fn names_of_others_are_refused_unless_an_admin_has_given_them() {
     admin(&sites, "bank", &bank, "volumes: {db: , up: {name: shop_uploads}}").await;
     admin(&sites, "shop_b", "volumes: [db:/a],", "volumes: {db: }").await;
     expect(sites.fleetctl(&deploy(&sites, "shop_b", "", "")).await, 0, "Deploying release");
-    sites.cluster.keys.put(&format!("{SECRETS}/key"), Write::set("sealed")).await.unwrap();
+    // A stack with a long name has the start of its secrets in common with others.
+    let twin = "shop.key.0123456789ab";
+    for name in ["key", twin] {
+        sites.cluster.keys.put(&format!("{SECRETS}/{name}"), Write::set("sealed")).await.unwrap();
+    }
 
     let of_bank = "volumes: {a: {name: bank_db, external: true}}";
     for (keys, rest, why) in [
@@ -182,6 +187,8 @@ async fn names_of_others_are_refused_unless_an_admin_has_given_them() {
         ("ports: ['443:80'],", "", "port 443"),
         ("ports: ['127.0.0.1:2385:80'],", "", "port 2385"),
         ("ports: ['9000:80'],", "", "port 9000"),
+        ("ports: ['30080:80'],", "", "port 30080"),
+        ("secrets: [key],", &format!("secrets: {{key: {{external: true, name: {twin}}}}}"), twin),
         (&route("Host(`bank.example`)"), "", "bank.example is not among"),
         (&route("Host(`pay.shop.example`) && PathPrefix(`/a`)"), "", "has a route of a stack"),
         (&route("Host(`a.shop.example`) || PathPrefix(`/`)"), "", "not for one host"),

@@ -162,3 +162,12 @@ fn variables_of_the_cluster_fill_the_gaps_and_stand_for_a_missing_env() {
     has_all(&texts(&one(request(), "env_file: .env"))[0], &["-e A=stored -e B=stored"]);
     assert_ne!(one(request(), "env_file: other.env").notes.refusals, BTreeSet::new());
 }
+
+#[test]
+fn refusal_for_the_role_that_deploys_names_a_variable_of_the_cluster() {
+    let stored = [("KEY".to_owned(), "s3cr3t marker".to_owned())].into();
+    let request = Request { stored, is_confined: true, ..Request::default() };
+    let notes = format!("{:?}", one(request, "env_file: './${KEY}'").notes);
+
+    assert!(notes.contains("/${KEY}") && !notes.contains("marker"), "{notes}");
+}
