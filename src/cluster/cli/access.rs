@@ -284,7 +284,7 @@ async fn rows(store: &Store, output: &mut Output) -> Result<Vec<Row>> {
         let until = client.expires.map_or_default(|end| format!(" until {}", time(end)));
         let since = (client.since > 0).then(|| format!("since {}", time(client.since)));
         let rights = match client.keys.values().find_map(|key| people.get(key)) {
-            Some(Person { scope: Some(scope), .. }) => printable(&format!(", for {scope}")),
+            Some(Person { scope: Some(scope), .. }) => format!(", for {scope}"),
             Some(person) if person.may_read_logs() => ", with logs".to_owned(),
             Some(_) | None => String::new(),
         };

@@ -36,27 +36,44 @@ impl Session {
     /// Lets a member run an operation. Returns its exit code.
     pub(crate) async fn delegate(&mut self, operation: Operation) -> Exit {
         let ended = async {
-            let line = self.command_for(operation).await?;
-            let caller = self.vault.as_ref().map(Vault::caller);
-            let caller =
-                caller.ok_or_else(|| self.refuse("This context needs the store's endpoints"))?;
-            let call = caller.call_any_member(Topic::Stacks).await;
-            let io =
-                call.map_err(|why| self.refuse(format_args!("Error calling a member: {why}")))?;
+            let command = self.command_for(operation).await?;
+            let io = self.call_member().await?;
+            if let Some(exit) = self.show_replies(io, &command).await {
+                return Ok(exit);
+            }
 
-            self.converse(io, &line).await.map_err(|why| {
-                self.refuse(format_args!(
-                    "The connection to the member has ended: {why}\n\
-                     hint: the cluster goes on with a release that has begun, and `corebox history` shows it"
-                ))
-            })
+            // If the access has ended, this names the cause.
+            let io = self.call_member().await?;
+            let Some(repeated) = command.repeated() else {
+                return Err(
+                    self.refuse("hint: `corebox ps` and `corebox history` show what runs now")
+                );
+            };
+            self.output.complain("Asking another member how the deploy goes on");
+            self.show_replies(io, &repeated).await.ok_or(Exit::Failure)
         };
         Box::pin(ended).await.unwrap_or_else(|exit| exit)
     }
 
-    /// Returns the line with the [`Command`].
+    async fn call_member(&mut self) -> CommandResult<Box<dyn Io>> {
+        let caller = self.vault.as_ref().map(Vault::caller);
+        let caller =
+            caller.ok_or_else(|| self.refuse("This context needs the store's endpoints"))?;
+        let call = caller.call_any_member(Topic::Stacks).await;
+        call.map_err(|why| self.refuse(format_args!("Error calling a member: {why}")))
+    }
+
+    /// Returns the exit code of a command; `None` if the member is lost before its end.
+    async fn show_replies(&mut self, io: Box<dyn Io>, command: &Command) -> Option<Exit> {
+        let ended = self.converse(io, &line_of(command)).await;
+        let tell = |why| {
+            self.output.complain(format_args!("The connection to the member has ended: {why}"));
+        };
+        ended.map_err(tell).ok()
+    }
+
     #[expect(clippy::wildcard_enum_match_arm, reason = "a new operation needs an admin")]
-    pub(crate) async fn command_for(&mut self, operation: Operation) -> CommandResult<String> {
+    pub(crate) async fn command_for(&mut self, operation: Operation) -> CommandResult<Command> {
         let work = match operation {
             Operation::DeployStack(deploy) => Some(self.pack(*deploy).await?),
             Operation::OnSubject(subject, verb) => {
@@ -66,17 +83,17 @@ impl Session {
         };
         let work = work.ok_or_else(|| self.refuse(NEEDS_ADMIN))?;
 
-        let line = line_of(&Command {
+        let command = Command {
             work,
             login: login(),
             directory: self.directory.to_string_lossy().into_owned(),
             columns: self.output.columns(),
             can_ask: self.output.keyboard().is_some(),
-        });
-        if line.len() > COMMAND_BYTES_MAX {
+        };
+        if line_of(&command).len() > COMMAND_BYTES_MAX {
             return Err(self.refuse("Error deploying: the files of a stack have at most 24 MiB"));
         }
-        Ok(line)
+        Ok(command)
     }
 
     async fn pack(&mut self, deploy: StackDeploy) -> CommandResult<Work> {
@@ -119,7 +136,7 @@ impl Session {
             let line = tokio::select! {
                 biased;
                 () = &mut signal => {
-                    send(&line_of(&Input::Interrupt)).await?;
+                    send(&line_of(&Input::Interrupt)).await.ok();
                     end = Ok(INTERRUPTED);
                     continue;
                 }
@@ -143,6 +160,9 @@ impl Session {
                     answer = self.output.keyboard().map(|read| Box::pin(blocking(move || read())));
                 }
                 Reply::Alive => {}
+                Reply::Exit(code) if code == INTERRUPTED.code() && end.is_err() => {
+                    return Err(io::Error::other("its daemon stops"));
+                }
                 Reply::Exit(code) => return Ok(Exit::Code(code)),
             }
         }

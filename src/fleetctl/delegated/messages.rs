@@ -108,6 +108,19 @@ pub(super) fn line_of(message: &impl Serialize) -> String {
     format!("{}\n", serde_json::json!(message))
 }
 
+impl Command {
+    /// Returns the command for another member, once the first one is lost. Only a deploy has one.
+    pub(crate) fn repeated(mut self) -> Option<Self> {
+        let Work::Deploy(deploy) = &mut self.work else { return None };
+        if deploy.extent == Extent::Whole {
+            // The lost member has the lock until that expires.
+            (deploy.extent, deploy.queue) = (Extent::Outcome, Queue::Wait);
+            deploy.request.stamp = None;
+        }
+        Some(self)
+    }
+}
+
 impl Action {
     pub(crate) fn of(verb: Verb) -> Option<Self> {
         Some(match verb {

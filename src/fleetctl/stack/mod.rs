@@ -48,6 +48,8 @@ pub(crate) enum Extent {
     /// The command only shows its plan.
     PlanOnly,
     Whole,
+    /// It watches the release of an earlier command with these files, and begins none.
+    Outcome,
 }
 
 /// Source of the files and the built images of a deploy.
@@ -108,9 +110,14 @@ impl Session {
         if let Some(sentence) = end.sentence(name) {
             self.output.line(sentence);
         }
-        if facts.is_under_way() && deploy.extent == Extent::Whole {
+        if facts.is_under_way() && deploy.extent != Extent::PlanOnly {
             self.told(end.store(&cluster, &facts).await)?;
             return self.watch(&facts, &facts.history.record, deploy.wait_limit).await;
+        }
+        if deploy.extent == Extent::Outcome && facts.changed().next().is_some() {
+            return Err(self.refuse(format_args!(
+                "{name} does not run this release\nhint: `corebox history {name}` shows whether it has begun, and how it has ended"
+            )));
         }
 
         let is_given = deploy.consent.is_given || deploy.extent == Extent::PlanOnly;
@@ -149,7 +156,7 @@ impl Session {
         let survey =
             Survey::of(&cluster, name, (sources, &deploy.request), deploy.reach, self).await;
         let mut survey = self.told(survey)?;
-        if deploy.extent == Extent::Whole {
+        if deploy.extent != Extent::PlanOnly {
             survey.known.built = Box::pin(self.built_images(&survey, &deploy.supply)).await?;
         }
 

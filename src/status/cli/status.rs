@@ -13,11 +13,13 @@ use crate::observer::{Observer, Pace};
 use crate::promises::{Problem, Promise, Row, Verdict};
 use crate::standing::CONTEXT_COMMAND;
 use crate::table::{Line, Table};
+use base::cli::context::Context;
 use base::cli::local_store::LocalStore;
 use base::cli::output::{Format, Listing, Output, format_argument};
 use base::cli::runtime;
 use base::clock::{Clock as _, SystemClock, Timestamp};
 use base::exit::Exit;
+use base::net::tls::{Holder, Role};
 use base::tasks::Tasks;
 use fleet::daemon::api::inventory::Inventory;
 use fleet_api::wire::backups::age;
@@ -43,7 +45,13 @@ pub(super) fn command() -> Command {
 pub(super) fn run(matches: &ArgMatches, output: &mut Output) -> Exit {
     let format = matches.get_one("output").copied().unwrap_or_default();
     let watches = matches.get_flag("watch");
-    let is_context = LocalStore::of_etcdctl().is_context();
+    let store = LocalStore::of_etcdctl();
+    if store.context().is_some_and(only_deploys) {
+        output.complain("This context only deploys\nhint: `corebox ps` shows its services");
+        return Exit::Failure;
+    }
+
+    let is_context = store.is_context();
     let access = ClusterAccess::of_this_machine().map(Arc::new);
     runtime::on_this_thread(async {
         loop {
@@ -68,6 +76,12 @@ pub(super) fn run(matches: &ArgMatches, output: &mut Output) -> Exit {
             tokio::time::sleep(WATCH_INTERVAL).await;
         }
     })
+}
+
+/// Returns `true` for the role `deploy`, to which the store would seem silent.
+fn only_deploys(context: &Context) -> bool {
+    let holder = context.tls().certificate.and_then(|path| Holder::read(path.as_ref()).ok());
+    holder.is_some_and(|holder| holder.role == Some(Role::Deploy))
 }
 
 async fn of_context(access: &Result<Arc<ClusterAccess>, String>) -> Table {

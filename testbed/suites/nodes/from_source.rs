@@ -242,6 +242,19 @@ fn ci_job(site: &Site) {
     site.serves(1, "ci");
     assert!(site.develop("corebox logs web").contains("serving ci"));
     assert!(site.develop("corebox rollback; corebox history").contains(" ci ("));
+    assert!(site.run("corebox access list").contains("for app at app.example"));
+    site.refused("corebox status", "only deploys");
+
+    site.develop(
+        "sed 's/HealthyAfter: 0, S/HealthyAfter: 3s, S/' compose.yaml > slow.yaml
+        (corebox deploy slow.yaml || echo failed; echo ended) > ../watched 2>&1 < /dev/null &
+        until grep -q 'Deploying release' ../watched; do sleep 0.1; done",
+    );
+    site.root(1, "systemctl restart corebox-deploy");
+    let said = site.develop("until grep -qx ended ../watched; do sleep 0.1; done; cat ../watched");
+    assert!(said.contains("another member") && !said.contains("failed"), "{said}");
+    site.develop("corebox rollback");
+
     site.refused(
         "sed 's/build: ./build: {args: [KEY]}/' compose.yaml > bad.yaml; corebox deploy bad.yaml",
         "uses a variable of the cluster",

@@ -10,6 +10,7 @@ use super::*;
 use crate::command_line::Invocation;
 use crate::connect::Connections;
 use crate::delegated::command::carry_out;
+use crate::delegated::messages::Command;
 use crate::session::Session;
 use crate::shell::Shells;
 use base::cli::output::Output;
@@ -28,8 +29,7 @@ async fn message(sites: &Sites, typed: &str) -> Value {
         shells: Shells::default(),
         vault: None,
     };
-    let line = Session::new(connections, Output::kept().0).command_for(operation).await;
-    serde_json::from_str(&line.unwrap()).unwrap()
+    json!(Session::new(connections, Output::kept().0).command_for(operation).await.unwrap())
 }
 
 /// Runs a message for the context `ci`.
@@ -252,7 +252,7 @@ async fn member_trusts_nothing_in_a_message() {
 
     let mut unconfined = honest.clone();
     unconfined["work"]["deploy"]["request"]["isConfined"] = json!(false);
-    assert!(serde_json::from_value::<crate::delegated::messages::Command>(unconfined).is_err());
+    assert!(serde_json::from_value::<Command>(unconfined).is_err());
 
     let stamped = changed("/request/stamp", json!("a\n[Service]\nExecStartPre=/bin/id"));
     expect(send(&sites, stamped).await, 0, "Deploying release 1");
@@ -267,4 +267,15 @@ async fn client_sends_only_the_variables_that_its_files_name() {
     let variables = &sent["work"]["deploy"]["request"]["variables"];
     assert_eq!(variables["CARGO_PKG_NAME"], "fleetctl");
     assert!(variables.get("PATH").is_none(), "{variables}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn repeated_message_only_tells_how_its_deploy_has_ended() {
+    let sites = with_flannel(1).await;
+    let first = message(&sites, &deploy(&sites, "shop", "", "")).await;
+    let repeated = serde_json::from_value::<Command>(first.clone()).unwrap().repeated();
+
+    expect(send(&sites, json!(repeated)).await, 1, "does not run this release");
+    expect(send(&sites, first).await, 0, "Deploying release 1");
+    expect(send(&sites, json!(repeated)).await, 0, "runs version 1");
 }
