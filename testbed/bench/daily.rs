@@ -176,7 +176,7 @@ impl Bench {
         let mut all = Vec::new();
         for range in ["4 10", "11 1000"] {
             let script = format!("sudo bash -euc {} {range}", quoted(CROWD));
-            self.0.cluster.machine(1).ssh().run_within(&script, BOOT * 4)?;
+            self.0.cluster.machine(1).ssh().run_within(&script, BOOT * 10)?;
             all.push(COMMANDS.into_iter().map(time).collect::<Result<Vec<_>, _>>()?);
         }
         for (((what, ..), few), many) in COMMANDS.into_iter().zip(&all[0]).zip(&all[1]) {
