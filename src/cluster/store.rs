@@ -17,7 +17,7 @@ use base::cli::environment;
 use base::cli::local_store::LocalStore;
 use base::http::client::HttpClient;
 use base::net::TokioNet;
-use base::net::tls::{Holder, TlsFiles, Trust};
+use base::net::tls::{TlsFiles, Trust};
 use base::url::Url;
 use rpc::document::{self, ABSENT};
 use rpc::endpoints::Endpoints;
@@ -67,8 +67,7 @@ impl Store {
     pub(crate) fn new(tls: TlsFiles, endpoints: Vec<Url>) -> std::io::Result<Self> {
         let authorities = tls.authorities.iter().filter_map(|it| std::fs::read_to_string(it).ok());
         let authorities = fingerprints(&authorities.collect::<String>());
-        let own = tls.certificate.as_ref().and_then(|path| Holder::read(path.as_ref()).ok());
-        let person = own.map(|own| own.subject.name).filter(|name| !is_of_secret(name));
+        let person = tls.holder().map(|own| own.subject.name).filter(|name| !is_of_secret(name));
 
         let net = tls.secure(Arc::new(TokioNet::default()), Trust::Known)?;
         Ok(Self { authorities, person, ..Self::of(HttpClient::new(net), endpoints) })

@@ -61,7 +61,7 @@ pub(crate) async fn open(
     output: &mut Output,
 ) -> Result<Connections, ConnectError> {
     let (http, ssh) = route(&settings, net, tasks, output).await?;
-    let is_secured = settings.driver != Driver::Api && settings.endpoints[0].origin.is_encrypted();
+    let is_secured = settings.is_secured();
     let is_direct = is_secured && settings.tunnel.is_none();
     let members = if is_direct { settings.endpoints.clone() } else { Vec::new() };
     let shells = Shells { ssh: Some(ssh), port: settings.ssh_port, members };
@@ -102,8 +102,7 @@ pub(crate) async fn client(
 ) -> Result<FleetClient, ConnectError> {
     let (author, delegates) = (author(&settings), settings.delegates());
     let is_standard = settings.driver == Driver::Etcd(RegistryPaths::default());
-    let takes_calls = is_standard && settings.endpoints[0].origin.is_encrypted();
-    let caller = takes_calls.then(|| vault.caller());
+    let caller = (is_standard && settings.is_secured()).then(|| vault.caller());
 
     let (TrustClient { http, endpoints }, deadline) = (vault.trust.clone(), settings.deadline);
     let client = match settings.driver {
@@ -113,6 +112,7 @@ pub(crate) async fn client(
             let direct = Box::pin(direct::client(keys, caller, paths, deadline, tasks));
             direct.await.map_err(ConnectError::Store)?
         }
+        // The role `deploy` may not follow the registry. Its session asks nothing of this client, which connects lazily.
         Driver::Api | Driver::Etcd(_) => FleetClient::new(http, endpoints[0].clone(), deadline),
     };
     Ok(client.with_author(author))
@@ -120,7 +120,7 @@ pub(crate) async fn client(
 
 /// Returns the [`login`], after the name in the certificate of a colleague or a CI job.
 fn author(settings: &Settings) -> String {
-    let holder = settings.holder().filter(|holder| holder.role.is_some());
+    let holder = settings.tls.holder().filter(|holder| holder.role.is_some());
     let name = holder.map(|holder| holder.subject.name).filter(|name| name != OWNER);
     name.map_or_else(login, |name| format!("{name} ({})", login()))
 }

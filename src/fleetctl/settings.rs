@@ -12,7 +12,7 @@ use crate::shell::ssh::{self, Server, SshSettings};
 use base::cli::go_flags;
 use base::cli::local_store::LocalStore;
 use base::go;
-use base::net::tls::{Holder, Role, TlsFiles};
+use base::net::tls::{Role, TlsFiles};
 use base::url::{Origin, Url};
 use fleet_api::wire::RegistryPaths;
 
@@ -84,14 +84,14 @@ impl Settings {
         Ok(())
     }
 
-    /// Returns the content of the client's certificate.
-    pub(crate) fn holder(&self) -> Option<Holder> {
-        Holder::read(self.tls.certificate.as_ref()?.as_ref()).ok()
+    /// Returns `true` if the endpoints are those of a store with TLS.
+    pub(crate) fn is_secured(&self) -> bool {
+        self.driver != Driver::Api && self.endpoints[0].origin.is_encrypted()
     }
 
     /// Returns `true` if a member has to run the commands, since the client has the role `deploy`.
     pub(crate) fn delegates(&self) -> bool {
-        self.holder().is_some_and(|holder| holder.role == Some(Role::Deploy))
+        self.tls.holder().is_some_and(|holder| holder.role == Some(Role::Deploy))
     }
 
     /// Returns `true` if nothing names a cluster, and this computer is no machine of one.

@@ -46,7 +46,7 @@ use base::http::guard::Guard;
 use base::http::listen;
 use base::interfaces::KernelInterfaces;
 use base::limits::STOP_GRACE;
-use base::net::tls::{Holder, Role, Trust};
+use base::net::tls::{Role, Trust};
 use base::net::{Address, Incoming, Net, TokioNet};
 use base::systemd::Systemd;
 use base::tasks::Tasks;
@@ -420,17 +420,16 @@ fn machine(config: &Config, context: &Context) -> MachineObject {
 
 /// Returns the features. Secrets need a store with certificates.
 fn features(config: &Config, context: &Context) -> Features {
-    let own = config.etcd_tls.certificate.as_ref().map(|path| Holder::read(path.as_ref()));
-    let role = own.as_ref().and_then(|own| own.as_ref().ok()?.role);
+    let role = config.etcd_tls.holder().and_then(|own| own.role);
     Features {
-        secrets: own.is_some(),
+        secrets: config.etcd_tls.certificate.is_some(),
         worker: role == Some(Role::Worker),
         stacks: true,
         fences: true,
         generations: true,
         peers: true,
         runs: true,
-        calls: own.is_some(),
+        calls: config.etcd_tls.certificate.is_some(),
         networks: keeper::socket(&context.run_folder).exists(),
         isolates_stacks: config.isolates_stacks,
         https: true,

@@ -91,12 +91,17 @@ impl Session {
         let sources = Sources::new(&deploy.supply);
         let name = self.told(sources.name(&deploy.request))?;
         self.permit(&name)?;
-        self.told(self.cluster().services_named_after(&name).await)?;
+        self.require_services(&name).await?;
 
         let work = async |session: &mut Self| {
             Box::pin(session.deploy_alone((&name, &sources), &deploy)).await
         };
         self.releasing(&name, (deploy.queue, "Error deploying"), work).await
+    }
+
+    /// Refuses the fleet of CoreOS before a lock is taken there.
+    async fn require_services(&mut self, stack: &str) -> CommandResult {
+        self.told(self.cluster().services_named_after(stack).await).map(drop)
     }
 
     async fn deploy_alone(
@@ -273,7 +278,7 @@ impl Session {
     }
 
     pub(crate) async fn destroy_named_stack(&mut self, stack: &str) -> CommandResult {
-        self.told(self.cluster().services_named_after(stack).await)?;
+        self.require_services(stack).await?;
         self.client.become_patient();
 
         let held = self.take_lock(lock::of_stack(stack), "Error destroying").await?;

@@ -19,7 +19,7 @@ use base::cli::output::{Format, Listing, Output, format_argument};
 use base::cli::runtime;
 use base::clock::{Clock as _, SystemClock, Timestamp};
 use base::exit::Exit;
-use base::net::tls::{Holder, Role};
+use base::net::tls::Role;
 use base::tasks::Tasks;
 use fleet::daemon::api::inventory::Inventory;
 use fleet_api::wire::backups::age;
@@ -80,8 +80,7 @@ pub(super) fn run(matches: &ArgMatches, output: &mut Output) -> Exit {
 
 /// Returns `true` for the role `deploy`, to which the store would seem silent.
 fn only_deploys(context: &Context) -> bool {
-    let holder = context.tls().certificate.and_then(|path| Holder::read(path.as_ref()).ok());
-    holder.is_some_and(|holder| holder.role == Some(Role::Deploy))
+    context.tls().holder().is_some_and(|holder| holder.role == Some(Role::Deploy))
 }
 
 async fn of_context(access: &Result<Arc<ClusterAccess>, String>) -> Table {

@@ -27,7 +27,7 @@ use base::host::process;
 use base::http::client::{HttpClient, Login};
 use base::http::proxy::Proxies;
 use base::limits::DESCRIPTORS_RESERVED;
-use base::net::tls::{Holder, TlsFiles, Trust, certified_key, read_key_file};
+use base::net::tls::{TlsFiles, Trust, certified_key, read_key_file};
 use base::net::{MemoryNet, Net, TokioNet};
 use base::tasks::Tasks;
 use rpc::keys::Keys;
@@ -353,8 +353,8 @@ impl Flags {
         let net = Arc::new(TokioNet::with_inherited(daemon::inherited_sockets()));
         let tls =
             with_credential(local.complete(TlsFiles { authorities, certificate, key }, &urls));
-        let own = tls.certificate.as_ref().and_then(|path| Holder::read(path.as_ref()).ok());
-        let id_prefix = own
+        let id_prefix = tls
+            .holder()
             .and_then(|own| own.role.map(|_| format!("{}-", own.subject.name)))
             .unwrap_or_default();
         let secured = tls.secure(net.clone(), trust).map_err(FlagError::TlsFile)?;

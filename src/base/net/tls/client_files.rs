@@ -4,7 +4,9 @@ use std::io;
 use std::sync::Arc;
 
 use crate::net::Net;
-use crate::net::tls::{Authorities, ClientTls, ClientTlsOptions, KeyPair, Protocols, SecureNet};
+use crate::net::tls::{
+    Authorities, ClientTls, ClientTlsOptions, Holder, KeyPair, Protocols, SecureNet,
+};
 
 /// Settings for TLS, each with the path of a file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -21,6 +23,11 @@ impl TlsFiles {
     /// Returns `true` if a file is given.
     pub fn are_given(&self) -> bool {
         *self != Self::default()
+    }
+
+    /// Returns the content of the certificate, if that can be read. [`Self::secure`] reports one that cannot.
+    pub fn holder(&self) -> Option<Holder> {
+        Holder::read(self.certificate.as_ref()?.as_ref()).ok()
     }
 
     /// Returns a network that uses these files, after reading them once.
