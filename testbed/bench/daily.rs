@@ -18,7 +18,7 @@ const ROUNDS: u8 = 5;
 const PROJECT: &str = r"mkdir -p built/src; cd built; head -c 100M /dev/urandom > base
 for file in $(seq 64); do head -c 64K /dev/urandom > src/$file; done
 printf 'FROM coreos/example\nCOPY base /\nCOPY src /src\n' > Dockerfile
-echo 'services: {built: {build: ., x-service: {HealthyAfter: 0}}}' > compose.yaml; corebox deploy";
+echo 'services: {built: {build: ., x-service: {HealthyAfter: 0}}}' > compose.yaml; corebox deploy --yes";
 const LAYER_BYTES: f64 = 64.0 * (65_536.0 + 512.0);
 
 const FIVE: &str = r#"name: five
@@ -86,12 +86,12 @@ pub(super) fn run(options: &Options) -> Result<(), LabError> {
                 "deploy of five unchanged services",
                 "s",
                 Some(0.5),
-                bench.seconds("corebox deploy")?,
+                bench.seconds("corebox deploy --yes")?,
             );
             Ok(())
         }),
         "changed" => ["2s", "0"].into_iter().try_for_each(|wait| {
-            bench.laptop(&format!("VERSION=0 WAIT={wait} corebox deploy"))?;
+            bench.laptop(&format!("VERSION=0 WAIT={wait} corebox deploy --yes"))?;
             (1..=ROUNDS).try_for_each(|version| bench.changed(version, wait, figures))
         }),
         "logs" => bench.logs(figures),
@@ -138,7 +138,7 @@ impl Bench {
 
     /// `wait` is its `StopAfter`, whose default is 2 s.
     fn changed(&self, version: u8, wait: &str, figures: &mut Figures) -> Result<(), LabError> {
-        let ours = self.seconds(&format!("VERSION={version} WAIT={wait} corebox deploy"))?;
+        let ours = self.seconds(&format!("VERSION={version} WAIT={wait} corebox deploy --yes"))?;
 
         let began = Instant::now();
         let once =
@@ -161,8 +161,8 @@ impl Bench {
         const COMMANDS: [(&str, &str, u8); 4] = [
             ("`ps`", "corebox ps", 21),
             ("`history`", "corebox history", 21),
-            ("an unchanged deploy", "VERSION=0 corebox deploy", 21),
-            ("a changed deploy", "VERSION=$round corebox deploy", ROUNDS),
+            ("an unchanged deploy", "VERSION=0 corebox deploy --yes", 21),
+            ("a changed deploy", "VERSION=$round corebox deploy --yes", ROUNDS),
         ];
         let time = |(_, command, rounds)| {
             let script = format!(
