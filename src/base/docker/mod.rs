@@ -1,5 +1,6 @@
 //! Client of the Docker Engine API. Its seam is the network, so a test serves [`SOCKET`] on a `MemoryNet`.
 
+mod exec;
 pub mod image_name;
 pub mod run_line;
 
@@ -12,15 +13,19 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::http::client::{HttpClient, HttpError, Request};
+use crate::http::client::{HttpClient, HttpError, Request, StreamingResponse};
 use crate::net::{Net, TokioNet};
 use crate::url::Origin;
+
+pub use exec::Ended;
 
 /// Socket of Docker's daemon.
 pub const SOCKET: &str = "/run/docker.sock";
 /// Address at which containers reach the machine's resolver, which knows the names of services.
 pub const RESOLVER: &str = "169.254.53.53";
 const PID_FILE: &str = "/run/docker.pid";
+/// Longest body of a refusal.
+const REFUSAL_BYTES_MAX: usize = 64 << 10;
 
 /// A request has failed.
 #[derive(Debug, thiserror::Error)]
@@ -34,6 +39,12 @@ pub enum DockerError {
 }
 
 impl DockerError {
+    fn refusal(status: StatusCode, body: &[u8]) -> Self {
+        let body: Value = serde_json::from_slice(body).unwrap_or_default();
+        let message = body["message"].as_str().unwrap_or_default().replace(char::is_control, " ");
+        Self::Refused { status, message }
+    }
+
     /// Returns `true` if Docker has no such object.
     pub fn is_not_found(&self) -> bool {
         matches!(self, Self::Refused { status, .. } if *status == StatusCode::NOT_FOUND)
@@ -99,10 +110,17 @@ impl Docker {
         if response.status.is_success() {
             return Ok(response.body.into());
         }
+        Err(DockerError::refusal(response.status, &response.body))
+    }
 
-        let body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
-        let message = body["message"].as_str().unwrap_or_default().replace(char::is_control, " ");
-        Err(DockerError::Refused { status: response.status, message })
+    /// Returns such an answer before its body, which has no timeout.
+    pub async fn open(&self, request: Request) -> Result<StreamingResponse, DockerError> {
+        let mut response =
+            self.http.open(&Origin::unix(SOCKET), request.within(self.timeout)).await?;
+        if response.status.is_success() {
+            return Ok(response);
+        }
+        Err(DockerError::refusal(response.status, &response.rest(REFUSAL_BYTES_MAX).await?))
     }
 
     pub async fn get<T: DeserializeOwned>(&self, target: &str) -> Result<T, DockerError> {

@@ -14,6 +14,7 @@
 pub mod api;
 pub mod backups;
 pub mod built;
+pub mod container_check;
 pub mod copies;
 pub mod data;
 pub mod events;

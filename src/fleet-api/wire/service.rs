@@ -40,7 +40,7 @@ const STACK_KEYS: [&str; 8] =
 const MEMORY_MIN: u64 = 1 << 20;
 
 /// Longest value of a time.
-const TIME_MAX: Duration = Duration::from_hours(1);
+pub const TIME_MAX: Duration = Duration::from_hours(1);
 
 /// Longest value of `HealthyWithin`, which also limits the run of a job.
 pub const RUN_TIME_MAX: Duration = Duration::from_hours(24);

@@ -16,6 +16,7 @@ use crate::cli::{fence, isolation, keeper};
 use crate::daemon::agent::vitals;
 use crate::daemon::config::{self, Config, ConfigError};
 use crate::daemon::run::{self, Context, ControlMessage, FLEET_VERSION};
+use crate::daemon::services::checks::LocalChecker;
 use crate::daemon::services::{dns, steady};
 use base::cli::applet::Applet;
 use base::cli::output::Output;
@@ -193,7 +194,9 @@ async fn serve(
     let host = Linux::default();
     let machine_id = host.machine_id().map_err(|source| StartError::MachineId { source })?;
     let systemd = systemd(&config, &tasks);
+    let checker = Arc::new(LocalChecker::new(net.clone(), Arc::new(Linux::default())));
     let context = Context {
+        checker: checker.clone(),
         vitals: vitals::follow(systemd.clone(), &tasks),
         store_net: Some(net.clone()),
         boot_id: host.boot_id(),
@@ -202,6 +205,7 @@ async fn serve(
         conditions: follow_conditions(&tasks),
         ..Context::new(run::connect_through(net.clone()), systemd, machine_id, String::new())
     };
+    tasks.spawn_until_stopped("containers", async move { checker.containers.follow().await });
     let directory = context.directory.clone();
     let folder = context.run_folder.join("fleet");
     tasks

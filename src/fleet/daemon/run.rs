@@ -156,10 +156,10 @@ impl Context {
             conditions: watch::channel(Conditions::default()).1,
             vitals: watch::channel(None).1,
             store_net: None,
-            checker: Arc::new(LocalChecker {
-                net: Arc::new(TokioNet::default()),
-                host: Arc::new(Linux::default()),
-            }),
+            checker: Arc::new(LocalChecker::new(
+                Arc::new(TokioNet::default()),
+                Arc::new(Linux::default()),
+            )),
             directory: Arc::default(),
             run_folder: PathBuf::from("/run"),
             program: std::env::current_exe().unwrap_or_default(),

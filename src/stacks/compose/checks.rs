@@ -3,18 +3,16 @@
 use std::time::Duration;
 
 use crate::compose::deployed::{Edition, STAMP_KEY};
-use crate::compose::draft::{Context, DOCKER, Draft, Network};
+use crate::compose::draft::{Context, Draft, Network};
 use crate::compose::tree::{Item, Value};
 use crate::compose::{Note, Notes};
-use fleet_api::wire::service::SECTION;
+use fleet_api::wire::container_check::{IMAGE_FAILS, in_container, with_image};
+use fleet_api::wire::service::{SECTION, TIME_MAX};
 use fleet_api::wire::stack::CONTAINER;
 use fleet_api::wire::words::{check_word, word};
 
-/// Longest time of `[X-Service]`.
-const TIME_MAX: Duration = Duration::from_hours(1);
-/// Interval of [`with_image`], which starts two programs each time.
+/// Interval of [`with_image`], for which an older daemon starts two programs.
 const WITH_IMAGE_INTERVAL: &str = "5s";
-const IMAGE_FAILS: &str = "the check of its image does not pass";
 
 /// Adds `healthcheck`.
 pub(super) fn add(draft: &mut Draft, context: &Context<'_>, check: &Item) -> Result<(), Note> {
@@ -58,7 +56,7 @@ pub(super) fn add(draft: &mut Draft, context: &Context<'_>, check: &Item) -> Res
         if is_private(text) { draft.private_check_word(context, text) } else { check_word(text) }
     };
     let command: Vec<_> = command.into_iter().map(word).collect();
-    draft.set("HealthCheck", format_args!("exec:{DOCKER} exec {CONTAINER} {}", command.join(" ")));
+    draft.set("HealthCheck", format_args!("exec:{}", in_container(CONTAINER, &command)));
     let of = |key, default| check.get(key).map_or(Ok(Duration::from_secs(default)), Item::time);
     let (interval, timeout, start) =
         (of("interval", 30)?, of("timeout", 30)?, of("start_period", 0)?);
@@ -99,7 +97,9 @@ pub(super) fn add_default(
             == context.stamp(&draft.key);
 
     if counts && !is_serving {
-        draft.set("HealthCheck", with_image(&port, draft.network));
+        // fleetd asks for Docker's verdict only without a `HealthCheck=`.
+        let address = (draft.network != Network::Bridge).then_some("127.0.0.1");
+        draft.set("HealthCheck", format_args!("exec:{}", with_image(CONTAINER, address, &port)));
         if !draft.has("HealthInterval") {
             draft.set("HealthInterval", WITH_IMAGE_INTERVAL);
         }
@@ -111,18 +111,4 @@ pub(super) fn add_default(
             "only its port is checked; from its next image on, the image's `HEALTHCHECK` must pass too, unless `healthcheck` has `disable: true`",
         ));
     }
-}
-
-/// Returns a check that needs Docker's verdict and an open port. fleetd asks for the first only without a `HealthCheck=`.
-fn with_image(port: &str, network: Network) -> String {
-    let health = "{{with .State.Health}}{{.Status}}{{else}}healthy{{end}}";
-    let address = if network == Network::Bridge {
-        "{{.NetworkSettings.Networks.bridge.IPAddress}}"
-    } else {
-        "127.0.0.1"
-    };
-    format!(
-        "exec:set -- $({DOCKER} inspect -f '{health} {address}' {CONTAINER}); \
-         [ \"$1\" = healthy ] || {{ echo {IMAGE_FAILS} >&2; exit 1; }}; exec bash -c ': < /dev/tcp/$0/{port}' \"$2\""
-    )
 }

@@ -8,6 +8,9 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 
 use crate::daemon::job::Unit;
+pub use crate::daemon::services::containers::Container;
+use crate::daemon::services::containers::Containers;
+use crate::daemon::services::losses;
 use base::clock::{Clock as _, SystemClock};
 use base::docker::Docker;
 use base::exit::chain;
@@ -16,6 +19,7 @@ use base::http::client::{HttpClient, Request};
 use base::net::{Address, Net};
 use base::url::Origin;
 use fleet_api::data::folder::DataFolder;
+use fleet_api::wire::container_check::{ContainerCheck, IMAGE_FAILS};
 use fleet_api::wire::service::Check;
 
 /// Timeout for a question to Docker. That of the check comes first, so that a busy Docker fails none.
@@ -37,38 +41,24 @@ pub trait Checker: fmt::Debug + Send + Sync {
         Box::pin(async { Err("this machine has no Docker".to_owned()) })
     }
 
+    /// Returns `false` if nothing answers at the address of a machine.
+    fn reaches<'a>(&'a self, _address: &'a str) -> BoxFuture<'a, bool> {
+        Box::pin(async { true })
+    }
+
     /// Returns `true` if a backup has frozen a unit within some time.
     fn was_paused(&self, _unit: &Unit, _within: Duration) -> bool {
         false
     }
 }
 
-/// Container that runs.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Container {
-    pub address: IpAddr,
-    /// `false` if its image has a check, and that does not pass.
-    pub passes: bool,
-}
-
-impl Container {
-    /// Reads Docker's answer.
-    fn of(answer: &serde_json::Value) -> Option<Self> {
-        let networks = answer["NetworkSettings"]["Networks"].as_object()?;
-        let mut networks = networks.get("bridge").into_iter().chain(networks.values());
-        let address = networks.find_map(|network| network["IPAddress"].as_str()?.parse().ok())?;
-        let passes =
-            answer["State"]["Health"]["Status"].as_str().is_none_or(|word| word == "healthy");
-        (answer["State"]["Running"] == true).then_some(Self { address, passes })
-    }
-}
-
 /// Runs checks on this machine.
 #[derive(Debug)]
 pub struct LocalChecker {
-    pub net: Arc<dyn Net>,
+    net: Arc<dyn Net>,
     /// Runs the commands.
-    pub host: Arc<dyn Host>,
+    host: Arc<dyn Host>,
+    pub containers: Containers,
 }
 
 /// Command by which a check gives up the daemon's protection from the OOM killer.
@@ -81,12 +71,13 @@ impl Checker for LocalChecker {
     }
 
     fn container<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Container, String>> {
+        Box::pin(self.containers.find(name))
+    }
+
+    fn reaches<'a>(&'a self, address: &'a str) -> BoxFuture<'a, bool> {
         Box::pin(async move {
-            let docker = Docker::new(self.net.clone(), DOCKER_TIMEOUT);
-            let answer = docker.find(&format!("/containers/{name}/json")).await;
-            let answer = answer.map_err(|error| chain(&error))?.unwrap_or_default();
-            Container::of(&answer)
-                .ok_or_else(|| format!("no container `{name}` runs with an address"))
+            let Ok(host) = address.parse::<IpAddr>() else { return true };
+            losses::answers(&*self.net, host).await
         })
     }
 
@@ -116,9 +107,7 @@ impl Checker for LocalChecker {
                     }
                 }
                 Check::Tcp(port) => {
-                    let address = container.unwrap_or(Ipv4Addr::LOCALHOST.into());
-                    let connected = self.net.connect(&Address::Tcp((address, *port).into())).await;
-                    connected.map(drop).map_err(|error| format!("port {port}: {error}"))
+                    self.connect(container.unwrap_or(Ipv4Addr::LOCALHOST.into()), *port).await
                 }
                 Check::Exec(line) => self.execute(unit, line).await,
             }
@@ -127,20 +116,44 @@ impl Checker for LocalChecker {
 }
 
 impl LocalChecker {
+    pub fn new(net: Arc<dyn Net>, host: Arc<dyn Host>) -> Self {
+        Self { containers: Containers::new(Docker::new(net.clone(), DOCKER_TIMEOUT)), net, host }
+    }
+
+    async fn connect(&self, address: IpAddr, port: u16) -> Result<(), String> {
+        let connected = self.net.connect(&Address::Tcp((address, port).into())).await;
+        connected.map(drop).map_err(|error| format!("port {port}: {error}"))
+    }
+
     async fn execute(&self, unit: &Unit, line: &str) -> Result<(), String> {
-        let program = Program::new(
-            "/bin/sh",
-            unit.service.as_ref().map_or_default(|options| options.timeout),
-        )
-        .arg("-c")
-        .arg(format!("{UNPROTECTED}; {line}"));
-        let ended = self.host.run(&program).await.map_err(|error| format!("`{line}`: {error}"))?;
-        let ending = match ended.code {
+        let ended = match ContainerCheck::of(line) {
+            Some(ContainerCheck::Image { container, port }) => {
+                let Container { address, passes } = self.containers.find(&container).await?;
+                return if passes {
+                    self.connect(address, port).await
+                } else {
+                    Err(IMAGE_FAILS.to_owned())
+                };
+            }
+            Some(ContainerCheck::Command { container, words }) => {
+                let ended = self.containers.docker.exec(&container, &words).await;
+                ended.map(|it| (Some(it.code), it.errors)).map_err(|error| chain(&error))
+            }
+            None => {
+                let timeout = unit.service.as_ref().map_or_default(|options| options.timeout);
+                let shell = Program::new("/bin/sh", timeout).arg("-c");
+                let ended = self.host.run(&shell.arg(format!("{UNPROTECTED}; {line}"))).await;
+                ended.map(|it| (it.code, it.errors)).map_err(|error| error.to_string())
+            }
+        };
+
+        let (code, errors) = ended.map_err(|why| format!("`{line}`: {why}"))?;
+        let ending = match code {
             Some(0) => return Ok(()),
             Some(code) => format!("status {code}"),
             None => "a signal".to_owned(),
         };
-        let errors = String::from_utf8_lossy(&ended.errors);
+        let errors = String::from_utf8_lossy(&errors);
         let said = errors.trim().lines().last().map_or_default(|last| format!(": {last}"));
         Err(format!("`{line}` ended with {ending}{said}"))
     }
@@ -149,7 +162,7 @@ impl LocalChecker {
 #[cfg(test)]
 mod tests {
     use axum::Router;
-    use axum::routing::get;
+    use axum::routing::{get, post};
 
     use super::*;
     use base::host::Linux;
@@ -157,6 +170,7 @@ mod tests {
     use base::net::MemoryNet;
     use base::tasks::Tasks;
     use fleet_api::wire::UnitFile;
+    use fleet_api::wire::container_check::{in_container, with_image};
 
     #[tokio::test]
     async fn each_kind_passes_and_fails() {
@@ -164,7 +178,7 @@ mod tests {
         let tasks = Tasks::default();
         let incoming = net.bind(&Address::Tcp(([127, 0, 0, 1], 80).into())).await.unwrap();
         listen::serve(incoming, Router::new().route("/up", get("")), &tasks);
-        let checker = LocalChecker { net, host: Arc::new(Linux::default()) };
+        let checker = LocalChecker::new(net, Arc::new(Linux::default()));
         for (check, failure) in [
             ("http://127.0.0.1/up", ""),
             ("http://127.0.0.1/down", "http://127.0.0.1/down answers 404 Not Found"),
@@ -189,7 +203,7 @@ mod tests {
         listen::serve(docker, Router::new().route("/containers/a/json", get(answer)), &tasks);
         let server = net.bind(&Address::Tcp(([10, 42, 7, 2], 80).into())).await.unwrap();
         listen::serve(server, Router::new().route("/", get("")), &tasks);
-        let checker = LocalChecker { net, host: Arc::new(Linux::default()) };
+        let checker = LocalChecker::new(net, Arc::new(Linux::default()));
         let address = [10, 42, 7, 2].into();
         assert_eq!(checker.container("a").await, Ok(Container { address, passes: false }));
         assert_eq!(
@@ -200,5 +214,35 @@ mod tests {
         for check in [Check::Tcp(80), Check::Http("http://localhost/".parse().unwrap())] {
             assert_eq!(checker.run(&unit, &check, Some(address)).await, Ok(()));
         }
+    }
+
+    #[tokio::test]
+    async fn checks_of_a_compose_file_ask_the_api() {
+        let (net, tasks) = (Arc::new(MemoryNet::default()), Tasks::default());
+        let isolated = r#"{"State": {"Running": true},
+            "NetworkSettings": {"Networks": {"fl-1": {"IPAddress": "10.42.7.2"}}}}"#;
+        let create = async |body: String| {
+            assert!(body.contains(r#""Cmd":["test","a b"]"#), "{body}");
+            r#"{"Id": "7"}"#
+        };
+        let routes = Router::new()
+            .route("/containers/a/json", get(isolated))
+            .route("/containers/a/exec", post(create))
+            .route("/exec/7/start", post("\u{2}\0\0\0\0\0\0\u{3}no\n"))
+            .route("/exec/7/json", get(r#"{"Running": false, "ExitCode": 3}"#));
+        let docker = net.bind(&Address::Unix(base::docker::SOCKET.into())).await.unwrap();
+        listen::serve(docker, routes, &tasks);
+        let _server = net.bind(&Address::Tcp(([10, 42, 7, 2], 80).into())).await.unwrap();
+
+        let checker = LocalChecker::new(net, Arc::new(Linux::default()));
+        let unit = Unit::new("a.service".parse().unwrap(), Arc::default());
+        let run = async |line| checker.run(&unit, &Check::Exec(line), None).await;
+        let failure = run(in_container("a", &["test 'a b'".to_owned()])).await.unwrap_err();
+        assert!(failure.ends_with("ended with status 3: no"), "{failure}");
+        assert_eq!(run(with_image("a", None, "80")).await, Ok(()));
+        assert_eq!(
+            run(with_image("a", None, "81")).await.unwrap_err(),
+            "port 81: connection refused"
+        );
     }
 }

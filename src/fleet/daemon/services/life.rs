@@ -1,13 +1,19 @@
 //! Follows the state of one unit in systemd, and tells a failure from the end of its work.
 
+use std::time::Duration;
+
 use futures_util::StreamExt as _;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::daemon::agent::reasons::shortened;
 use crate::daemon::services::health::Seen;
 use base::systemd::{Change, Changes, Systemd, UnitName, Verb};
 use fleet_api::wire::service::CleanExit;
 use fleet_api::wire::{ServiceOptions, UnitFile};
+
+/// Time for which a unit counts as active while systemd signals no change.
+const ACTIVE_TIME: Duration = Duration::from_secs(30);
 
 /// The agent's facts about a launched unit.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -32,6 +38,8 @@ pub(super) struct Life<'a> {
     /// `true` if it has run since its last failure. `None` while only the agent's start tells that.
     has_run: Option<bool>,
     is_done: bool,
+    /// Time at which it was seen active, unless it may have changed since.
+    active_at: Option<Instant>,
 }
 
 impl<'a> Life<'a> {
@@ -53,18 +61,28 @@ impl<'a> Life<'a> {
             changes: None,
             has_run: None,
             is_done: false,
+            active_at: None,
         }
     }
 
     /// Restarts the unit, also after systemd has given up.
     pub(super) async fn restart(&mut self) {
-        self.has_run = Some(false);
+        (self.has_run, self.active_at) = (Some(false), None);
         self.systemd.reset_failed(self.name).await.ok();
         self.has_run = Some(self.systemd.run(Verb::Restart, self.name).await.is_ok());
     }
 
+    /// Like [`Self::trouble`], without a question to systemd for a unit that has stayed active.
+    pub(super) async fn trouble_unless_known(&mut self) -> Option<Seen> {
+        if self.active_at.is_some_and(|at| at.elapsed() < ACTIVE_TIME) {
+            return None;
+        }
+        self.trouble().await
+    }
+
     /// Returns why the unit is not active, or the state of a job. If systemd does not answer, the check alone decides.
     pub(super) async fn trouble(&mut self) -> Option<Seen> {
+        self.active_at = None;
         if self.changes.is_none() {
             self.changes = self.systemd.changes().await.ok();
         }
@@ -97,6 +115,7 @@ impl<'a> Life<'a> {
             ("active", _) if is_job && state.sub == "exited" => Seen::Done,
             ("inactive", None) if is_job && launch.has_started => Seen::Done,
             ("active" | "reloading" | "refreshing", _) => {
+                self.active_at = (!is_job && self.changes.is_some()).then(Instant::now);
                 return is_job.then_some(Seen::Starting);
             }
             _ if has_failed => {
@@ -152,5 +171,6 @@ impl<'a> Life<'a> {
             () = in_systemd => {}
             Ok(()) = launch.changed() => {}
         }
+        self.active_at = None;
     }
 }

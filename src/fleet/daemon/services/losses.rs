@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -140,8 +140,8 @@ pub(super) async fn watch(
 }
 
 /// Returns `false` if nothing is at an address. An error of this machine, such as a lack of descriptors, proves no loss.
-pub async fn answers(net: &dyn Net, host: Ipv4Addr) -> bool {
-    match timeout(PROBE_TIME, net.connect(&Address::Tcp((host, PORT).into()))).await {
+pub async fn answers(net: &dyn Net, host: impl Into<IpAddr>) -> bool {
+    match timeout(PROBE_TIME, net.connect(&Address::Tcp((host.into(), PORT).into()))).await {
         Ok(Ok(_)) => true,
         Ok(Err(error)) => !matches!(
             error.kind(),

@@ -8,6 +8,7 @@
 //! **Not here:** the HTTP handlers (`api`), and the reverse proxy (vulcand).
 
 pub mod checks;
+pub mod containers;
 pub mod deployed;
 pub mod directory;
 pub mod dns;

@@ -27,6 +27,7 @@ use crate::daemon::services::life::Life;
 use base::systemd::{Systemd, UnitName};
 use base::tasks::Tasks;
 use fleet_api::wire::ServiceOptions;
+use fleet_api::wire::container_check::IMAGE_FAILS;
 use fleet_api::wire::registry::HealthReport;
 use fleet_api::wire::service::REQUESTS_TIME_MAX;
 use fleet_api::wire::service_api::Condition;
@@ -35,6 +36,9 @@ use rpc::keys::KeysFailure;
 
 /// Time between two looks at the load balancers.
 const REQUESTS_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Time between two looks for the container of a unit that starts. Few of them reach Docker.
+const CONTAINER_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Services that the monitor uses.
 #[derive(Debug)]
@@ -194,12 +198,15 @@ impl Monitor {
                 // The next look shows the result.
                 timeout(watched.options.healthy_within, life.restart()).await.ok();
             }
+            let awaits_container =
+                is_gone && is_active && tracker.report().condition == Condition::Starting;
             tokio::select! {
                 biased;
                 () = life.changed() => {}
+                () = sleep(CONTAINER_INTERVAL), if awaits_container => {}
                 () = sleep_until(tracker.next_look(Instant::now())) => {}
             }
-            trouble = life.trouble().await;
+            trouble = life.trouble_unless_known().await;
         }
     }
 
@@ -225,8 +232,8 @@ impl Monitor {
         let limit = options.timeout;
         let mut address = None;
         if let Some(name) = &options.container {
-            // Docker is asked each time, since it gives the address of a restarted container to another one. But a
-            // Docker that is busy with other containers says nothing about this one.
+            // The last answer does not last, since Docker gives the address of a restarted container to another one.
+            // But a Docker that is busy with other containers says nothing about this one.
             if let Ok(answer) = timeout(limit, checker.container(name)).await {
                 *last = answer.clone().ok();
                 answer.map_err(shortened)?;
@@ -239,7 +246,7 @@ impl Monitor {
                 return Err("other machines cannot reach the container; start flanneld".to_owned());
             }
             if options.check.is_none() && !found.passes {
-                return Err("the check of its image does not pass".to_owned());
+                return Err(IMAGE_FAILS.to_owned());
             }
         }
         let Some(check) = &options.check else { return Ok(()) };
