@@ -108,6 +108,8 @@ pub struct Agent {
     /// Images in the drop-ins of the loaded units.
     images: BTreeMap<String, Option<String>>,
     reload_due: bool,
+    /// Number of units that were unloaded since the last reload. systemd may still remember them.
+    unloads: usize,
     folder_check_due: bool,
     finished: (mpsc::Sender<FinishedJob>, mpsc::Receiver<FinishedJob>),
 }
@@ -135,6 +137,7 @@ impl Agent {
             waits: BTreeMap::new(),
             images: BTreeMap::new(),
             reload_due: false,
+            unloads: 0,
             folder_check_due: false,
             finished: mpsc::channel(FINISHED_MAX),
         }
@@ -185,6 +188,7 @@ impl Agent {
             for (unit, result) in names.into_iter().zip(results) {
                 self.finish(FinishedJob { unit, kind: JobKind::Unload, result });
             }
+            self.reload_due |= self.unloads > 0;
             self.reload_if_due().await;
             if self.loaded.is_empty() || Instant::now() > end {
                 break;
@@ -208,6 +212,8 @@ impl Agent {
         if std::mem::take(&mut self.folder_check_due) {
             self.forget_units_without_files(&desired);
             self.forget_fenced_starts(&desired).await;
+            // A reload for each unit would hold up the other starts and stops of a deploy.
+            self.reload_due |= self.unloads > 0 && self.stopping.is_empty();
         }
 
         let grace_end = self.context.view.health().borrow().grace_end;
@@ -435,7 +441,7 @@ impl Agent {
                 self.loaded.remove(&unit);
                 self.images.remove(&unit);
                 self.last_jobs.remove(&unit);
-                self.reload_due = true;
+                self.unloads += 1;
             }
             (JobKind::Start | JobKind::Stop, Ok(())) => tracing::debug!(%unit, ?kind, "job done"),
             (
@@ -446,6 +452,8 @@ impl Agent {
             }
             (JobKind::Start, Err(error)) => {
                 tracing::warn!(%unit, why = %chain(&error), "unit not started; retrying");
+                // systemd notices a new file by the time of its directory, which may not have changed.
+                self.reload_due |= refused.is_none();
                 let first = Backoff::new(RETRY_DELAY, REFUSED_DELAY_MAX);
                 let mut backoff = refused.map_or(first, |refused| refused.backoff);
                 let next = Some(Instant::now() + backoff.next_wait());
@@ -466,7 +474,7 @@ impl Agent {
             return;
         }
         match self.context.systemd.daemon_reload().await {
-            Ok(()) => self.reload_due = false,
+            Ok(()) => (self.reload_due, self.unloads) = (false, 0),
             Err(error) => tracing::warn!(why = %chain(&error), "daemon-reload failed; retrying"),
         }
     }

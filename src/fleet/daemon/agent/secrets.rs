@@ -67,10 +67,10 @@ impl SecretFolder {
         self.units.join(format!("{unit}.d")).join(DROP_IN)
     }
 
-    /// Tells systemd about the secrets of a unit. Returns `false` if it has none.
-    pub fn declare(&self, unit: &Unit) -> Result<bool, SecretError> {
+    /// Tells systemd about the secrets of a unit.
+    pub fn declare(&self, unit: &Unit) -> Result<(), SecretError> {
         if unit.requirements.secrets.is_empty() {
-            return Ok(false);
+            return Ok(());
         }
         check(unit)?;
         let mut text = "[Service]\n".to_owned();
@@ -85,7 +85,7 @@ impl SecretFolder {
             text.as_bytes(),
             Attributes::default(),
         )?;
-        Ok(true)
+        Ok(())
     }
 
     /// Returns the names of the secrets that a unit has declared.

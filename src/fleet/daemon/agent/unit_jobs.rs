@@ -74,7 +74,7 @@ pub enum Reload {
 }
 
 /// Writes and links a unit file. A reload can take seconds and would delay a failover, so it is
-/// only requested if needed.
+/// only requested if needed. The drop-ins come before the link, so systemd reads them when it finds the unit.
 pub async fn load(
     context: &AgentContext,
     unit: &Unit,
@@ -85,10 +85,10 @@ pub async fn load(
     let states = context.systemd.states(std::slice::from_ref(&systemd_name)).await;
     let states = states.map_err(failed("query", &name))?;
     let in_memory = states.get(&systemd_name).is_some_and(|state| state.load != "not-found");
-    let has_secrets = context.secrets.declare(unit)?;
+    context.secrets.declare(unit)?;
     let unwritten = |source| UnitError::Write { unit: name.clone(), source };
     let has_fence = context.fences.declare(unit).map_err(unwritten)?;
-    let has_drop_ins = context.drop_ins.declare(unit, image).map_err(unwritten)?;
+    context.drop_ins.declare(unit, image).map_err(unwritten)?;
     context.folder.write(&unit.name, &unit.file).map_err(unwritten)?;
     let file = context.folder.file(&unit.name);
     context.systemd.link(&file).await.map_err(failed("link", &name))?;
@@ -105,11 +105,7 @@ pub async fn load(
     }
     context.networks.declare(unit).map_err(unwritten)?;
     context.fences.hold(&name);
-    Ok(if in_memory || installs || has_secrets || has_fence || has_drop_ins {
-        Reload::Needed
-    } else {
-        Reload::Unneeded
-    })
+    Ok(if in_memory || installs || has_fence { Reload::Needed } else { Reload::Unneeded })
 }
 
 /// Runs a job, and waits for its end.
