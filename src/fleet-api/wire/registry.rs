@@ -15,6 +15,7 @@
 //!  job/<unit>/version-<hash>  text of a version    transits/<unit>  move under way
 //!  job/<unit>/image-<essence> image of a version    locks/<key>      transfer or deploy under way
 //!  rooms/<id>                 memory, CPUs, conditions, vitals and copies of a machine, while it is registered
+//!  witnesses/<id>             machines that do not answer this one, while there are any
 //!  machines/<id>/absent       mark of a machine that has vanished and left metadata
 //!  data/<key>                 machine that has the files of a `Data=`
 //!  newest/<key>               mark of their newest copy
@@ -122,6 +123,8 @@ pub enum Key {
     Move(String),
     /// `rooms/<id>`: a [`RoomObject`].
     Room(String),
+    /// `witnesses/<id>`: a list with the ids of the machines that do not answer this one.
+    Witness(String),
     /// `transits/<unit>`: a [`Transit`].
     Transit(String),
     /// `data/<key>`: a [`Home`](data::Home). This has the name.
@@ -188,6 +191,7 @@ impl RegistryPaths {
             Key::Metadata { machine, key } => format!("{prefix}/machines/{machine}/metadata/{key}"),
             Key::Move(unit) => format!("{prefix}/moves/{unit}"),
             Key::Room(id) => format!("{prefix}/rooms/{id}"),
+            Key::Witness(id) => format!("{prefix}/witnesses/{id}"),
             Key::Transit(unit) => format!("{prefix}/transits/{unit}"),
             Key::Data(name) => format!("{prefix}/data/{}", data::key_of(name)),
             Key::Newest(name) => format!("{prefix}/newest/{}", data::key_of(name)),
@@ -286,6 +290,7 @@ impl RegistryPaths {
                 hash: other.strip_prefix("version-")?.parse().ok()?,
             },
             ["rooms", id, "", "", ""] if !id.is_empty() => Key::Room(owned(id)),
+            ["witnesses", id, "", "", ""] if !id.is_empty() => Key::Witness(owned(id)),
             ["transits", unit, "", "", ""] if !unit.is_empty() => Key::Transit(owned(unit)),
             ["data", key, "", "", ""] if !key.is_empty() => Key::Data(data::name_of(key)),
             ["newest", key, "", "", ""] if !key.is_empty() => Key::Newest(data::name_of(key)),

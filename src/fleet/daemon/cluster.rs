@@ -34,6 +34,9 @@ const OWN_WRITES_MAX: usize = 16_384;
 /// Number of machines whose orderly leave is remembered.
 const LEFT_MAX: usize = 1_024;
 
+/// Number of witnesses that must agree. A single one may have a broken link.
+const WITNESSES_MIN: usize = 2;
+
 /// Tasks that a change triggers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Impact {
@@ -70,6 +73,8 @@ pub struct Cluster {
     machines: BTreeMap<String, MachineObject>,
     /// Machines whose registration was removed before it expired.
     left: BTreeSet<String>,
+    /// Machines that do not answer a witness, by its id.
+    testimonies: BTreeMap<String, BTreeSet<String>>,
     states: States,
     /// Requested moves: machines by unit.
     moves: BTreeMap<String, String>,
@@ -270,6 +275,7 @@ impl Cluster {
                 replace(self.dynamic_metadata.entry(machine.clone()).or_default(), key, text());
                 return Ok(self.merge_metadata(&machine));
             }
+            Key::Witness(id) => replace(&mut self.testimonies, id, parsed(value)?),
             Key::Move(unit) => replace(&mut self.moves, unit, text()),
             Key::Transit(unit) => replace(&mut self.transits, unit, parsed(value)?),
             Key::Data(name) => {
@@ -453,6 +459,12 @@ impl Cluster {
     /// Returns the registered machines with all metadata, by id.
     pub fn machines(&self) -> &BTreeMap<String, MachineObject> {
         &self.machines
+    }
+
+    /// Returns `true` if several machines say that a registered one does not answer.
+    pub fn is_silent(&self, id: &str) -> bool {
+        let witnesses = self.testimonies.values().filter(|silent| silent.contains(id));
+        witnesses.count() >= WITNESSES_MIN && self.machines.contains_key(id)
     }
 
     /// Returns the way in which an absent machine has gone. It is lost unless it was seen to leave.

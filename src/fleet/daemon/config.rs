@@ -2,7 +2,7 @@
 //!
 //! The environment wins over the file. Each setting is validated here, once. As in CoreOS's fleet, most
 //! mistakes do not stop the daemon: it warns, and uses the default. The exceptions are settings whose
-//! default could do harm: `agent_ttl`, `etcd_servers`, `systemd_user` and `listen_…`.
+//! default could do harm: `agent_ttl`, `failover_after`, `etcd_servers`, `systemd_user` and `listen_…`.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -37,7 +37,7 @@ const FEEDS_ABOVE: usize = 32;
 const TTL_MIN: Duration = Duration::from_secs(1);
 
 /// Names of all settings.
-pub const KEYS: [&str; 29] = [
+pub const KEYS: [&str; 30] = [
     "verbosity",
     "etcd_servers",
     "etcd_username",
@@ -67,7 +67,11 @@ pub const KEYS: [&str; 29] = [
     "dns_address",
     "feeds_above",
     "isolate_stacks",
+    "failover_after",
 ];
+
+/// Default of `failover_after`. A machine may pause for 5 s, as in a live migration.
+const FAILOVER_AFTER: Duration = Duration::from_secs(6);
 
 /// Returns the names of the environment variables.
 pub fn variables() -> impl Iterator<Item = String> {
@@ -100,6 +104,8 @@ pub struct Config {
     pub metadata: BTreeMap<String, String>,
     /// Time until an unreachable machine counts as dead.
     pub agent_ttl: Duration,
+    /// Silence of another machine after which this one testifies against it; `None` if it does not probe.
+    pub failover_after: Option<Duration>,
     /// Directory for unit files.
     pub units_directory: PathBuf,
     /// `true` for the service manager of the user.
@@ -348,6 +354,7 @@ fn build(
         public_ip: text("public_ip"),
         metadata: get("metadata").map_or_default(|setting| setting.pairs(&mut warnings)),
         agent_ttl: get("agent_ttl").map_or(Ok(Duration::from_secs(30)), Setting::time)?,
+        failover_after: failover_after(&get)?,
         units_directory: text("units_directory")
             .map_or_else(|| PathBuf::from(UNITS_DIRECTORY), PathBuf::from),
         systemd_user: get("systemd_user").map_or(Ok(false), Setting::flag)?,
@@ -382,6 +389,18 @@ fn build(
         warnings.0.extend(is_set.then(|| warning.to_owned()));
     }
     Ok((config, warnings.0))
+}
+
+/// Reads that setting. An owner who has chosen `agent_ttl` has said how long a machine may be silent.
+fn failover_after<'a>(
+    get: &impl Fn(&str) -> Option<&'a Setting>,
+) -> Result<Option<Duration>, ConfigError> {
+    match get("failover_after") {
+        Some(setting) if setting.flag() == Ok(false) => Ok(None),
+        Some(setting) => setting.time().map(Some),
+        None => Ok((get("etcd_certfile").is_some() && get("agent_ttl").is_none())
+            .then_some(FAILOVER_AFTER)),
+    }
 }
 
 /// Reads the settings of the API over TCP. `get` returns a setting that is not empty.
@@ -492,5 +511,17 @@ mod tests {
             "5: `token_limit=0` is not a number of items from 1 to 65535; ignored",
         ];
         assert_eq!(warnings, expected.map(|rest| format!("fleet.conf line {rest}")));
+    }
+
+    #[test]
+    fn only_a_secured_machine_without_its_own_ttl_probes_by_default() {
+        let seconds = |text: &str| {
+            let (config, _) = read(Some(("fleet.conf", text)), &BTreeMap::new()).unwrap();
+            config.failover_after.map(|time| time.as_secs())
+        };
+        let secured = |more| seconds(&format!("etcd_certfile=/a\n{more}"));
+
+        assert_eq!((seconds(""), seconds("failover_after=9s")), (None, Some(9)));
+        assert_eq!(["", "agent_ttl=5m", "failover_after=off"].map(secured), [Some(6), None, None]);
     }
 }

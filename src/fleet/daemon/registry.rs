@@ -1,6 +1,6 @@
 //! Writes fleet's registry. Each write is visible in this daemon's cluster view at once.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -406,6 +406,20 @@ impl RegistryClient {
             object.vitals.iter_mut().for_each(|vitals| vitals.containers.clear());
         }
         self.renew(&Key::Room(machine.id.clone()), &to_json(&object), ttl * 2).await
+    }
+
+    /// Names the machines that do not answer a witness, for some time.
+    pub async fn testify(
+        &self,
+        witness: &str,
+        silent: &BTreeSet<String>,
+        ttl: Duration,
+    ) -> WriteResult {
+        let key = Key::Witness(witness.to_owned());
+        if silent.is_empty() {
+            return self.remove(&key, Expect::Anything).await;
+        }
+        self.renew(&key, &to_json(silent), ttl).await
     }
 
     /// Renews the registration of a machine, or registers it again.

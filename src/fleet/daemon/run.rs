@@ -29,7 +29,7 @@ use crate::daemon::api::handlers::ApiHandler;
 use crate::daemon::api::server;
 use crate::daemon::chronicle::{self, Chronicler};
 use crate::daemon::config::Config;
-use crate::daemon::engine::{Engine, collector, drain, vanished};
+use crate::daemon::engine::{Engine, collector, drain, vanished, witness};
 use crate::daemon::isolation::networks::{Networks, NetworksContext};
 use crate::daemon::isolation::{keeper, range};
 use crate::daemon::registry::RegistryClient;
@@ -443,6 +443,10 @@ fn start_leader(config: &Config, context: &Context, registry: &RegistryClient, t
     let (decided, decisions) = mpsc::channel(chronicle::DECISIONS_MAX);
     let engine = Engine::new(id, registry.clone(), context.clock.clone(), config, decided);
     tasks.spawn("engine", |stop| engine.run(stop));
+    if let Some(timeout) = config.failover_after {
+        let watching = witness::run(registry.clone(), context.checker.clone(), id.clone(), timeout);
+        tasks.spawn_until_stopped("witness", watching);
+    }
     tasks.spawn_until_stopped("vanished", vanished::run(registry.clone(), id.clone()));
     let collecting = collector::run(registry.clone(), context.directory.clone(), id.clone());
     tasks.spawn_until_stopped("collector", collecting);

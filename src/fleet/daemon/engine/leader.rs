@@ -2,7 +2,7 @@
 //!
 //! The machine that holds the lease is the leader. It writes the decisions of `schedule` after each
 //! relevant change, and renews the lease at every interval. Another machine
-//! takes over when the lease expires, or earlier if the presence of the leader has expired. It also takes the
+//! takes over when the lease expires, or earlier if the leader is absent or silent. It also takes the
 //! lease from an older engine while there is work that only ours can do.
 
 use std::sync::Arc;
@@ -248,6 +248,7 @@ impl Engine {
                 leader.machine_id != self.machine
                     && leader.version >= ENGINE_VERSION
                     && (present || absent == AbsentMachines::MayReturn)
+                    && !cluster.is_silent(&leader.machine_id)
                     && !self.must_replace(cluster, leader)
             })
         });
@@ -333,6 +334,8 @@ impl Engine {
     }
 
     async fn renew(&mut self, held: HeldLease) -> Option<HeldLease> {
+        let is_replaced =
+            |it: &Cluster| it.leader().is_some_and(|lease| lease.machine_id != self.machine);
         match self.write_lease(Expect::Index(held.index), Duration::ZERO).await {
             Ok(renewed) => {
                 let renewed = HeldLease { active_from: held.active_from, ..renewed };
@@ -342,6 +345,8 @@ impl Engine {
                 tracing::warn!(why = %refusal, "lease lost");
                 self.held = None;
             }
+            // The others do not wait for the lease of a silent machine.
+            Err(_) if self.view.read(is_replaced) => self.held = None,
             // The lease stays valid until it expires, and the next round tries again.
             Err(failure) => tracing::debug!(why = %failure, "lease not renewed"),
         }
@@ -352,7 +357,9 @@ impl Engine {
         let found = self.registry.lease().await?;
         let is_gone = |found: &StoredLease| {
             let holder = &found.lease.machine_id;
-            self.is_settled() && self.view.read(|cluster| !cluster.machines().contains_key(holder))
+            let is_absent = self.view.read(|cluster| !cluster.machines().contains_key(holder));
+            let is_silent = self.view.read(|cluster| cluster.is_silent(holder));
+            (is_absent && self.is_settled()) || (is_silent && found.is_neglected(self.interval))
         };
         let holder_is_gone = found.as_ref().is_some_and(is_gone);
         let (expect, wait) = match lease::next_action(found.as_ref(), &self.machine, holder_is_gone)

@@ -30,6 +30,13 @@ pub struct StoredLease {
     pub left: Duration,
 }
 
+impl StoredLease {
+    /// Returns `true` if its holder has missed two renewals.
+    pub fn is_neglected(&self, interval: Duration) -> bool {
+        self.left + interval * 2 < ttl(interval)
+    }
+}
+
 /// Next action for the lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeaseAction {
@@ -51,7 +58,8 @@ pub enum LeaseAction {
     StandBy,
 }
 
-/// Returns the next action. `holder_is_gone` is `true` if the holder's presence has expired.
+/// Returns the next action. `holder_is_gone` is `true` if the holder's presence has expired, or if it is silent and no
+/// longer renews the lease.
 pub fn next_action(found: Option<&StoredLease>, me: &str, holder_is_gone: bool) -> LeaseAction {
     let Some(found) = found else { return LeaseAction::Acquire };
     let index = found.index;

@@ -4,7 +4,7 @@
 //!   lease ─▶ leader ─┬─▶ schedule ──────────────────────────────┬─▶ registry
 //!                    ├─▶ drain, rollouts, generations ▶ orders ─┤
 //!                    └─▶ feeder, grants, notices ───────────────┘
-//!   rebalance plans moves on request; collector and vanished remove garbage
+//!   rebalance plans moves on request; collector and vanished remove garbage; witness tells of silent machines
 //! ```
 //! **Not here:** the placement rules (`placements`), and rolling updates (`services`).
 
@@ -21,5 +21,6 @@ pub mod orders;
 pub mod rebalance;
 pub mod schedule;
 pub mod vanished;
+pub mod witness;
 
 pub use leader::Engine;
