@@ -26,6 +26,7 @@ pub mod login;
 pub mod logs;
 pub mod names;
 pub mod one_off;
+pub mod pace;
 pub mod registry;
 pub mod requirements;
 pub mod schedule;

@@ -509,6 +509,9 @@ pub struct HealthReport {
     /// `true` if it has lost its health several times lately, even if it is healthy now.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keeps_failing: bool,
+    /// `true` if it is still starting, but has clients already, since its version is proven.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub serves_early: bool,
 }
 
 /// Value of `transits/<unit>`: a move that the engine has begun.
@@ -551,6 +554,9 @@ pub struct FedUnit {
     /// `true` if clients should not find it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub hidden: bool,
+    /// `true` if its version has been healthy.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub proven: bool,
     /// Image of its version, with a digest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,

@@ -10,6 +10,7 @@ use crate::wire::isolation::{
     self, DOCKER_NETWORK, Membership, NETWORKS_MAX, PORTS_MAX, STRANGER_KEY,
 };
 use crate::wire::names::UnitName;
+use crate::wire::pace::Pace;
 use crate::wire::registry::Resources;
 use crate::wire::requirements::Requirements;
 use crate::wire::schedule::Schedule;
@@ -118,6 +119,8 @@ pub struct ServiceOptions {
     pub timeout: Duration,
     /// Time for which a started instance must pass.
     pub healthy_after: Duration,
+    /// `true` if the unit sets that time itself. Each instance then waits for it before it gets clients.
+    pub has_healthy_after: bool,
     /// Time in which a started instance must begin to pass.
     pub healthy_within: Duration,
     /// Time between leaving the lists and the stop.
@@ -149,6 +152,7 @@ pub struct ServiceOptions {
     pub has_peers: bool,
     /// `true` if an instance never runs beside its successor.
     pub stops_first: bool,
+    pub pace: Pace,
     pub membership: Membership,
     /// `true` if the section has a key that older daemons refuse.
     pub needs_stacks: bool,
@@ -164,6 +168,7 @@ impl Default for ServiceOptions {
             interval: Duration::from_secs(1),
             timeout: Duration::from_secs(2),
             healthy_after: Duration::from_secs(10),
+            has_healthy_after: false,
             healthy_within: Duration::from_mins(5),
             stop_after: Duration::from_millis(300),
             needs: Resources::default(),
@@ -180,6 +185,7 @@ impl Default for ServiceOptions {
             start_grace: Duration::ZERO,
             has_peers: false,
             stops_first: false,
+            pace: Pace::default(),
             membership: Membership::default(),
             needs_stacks: false,
         }
@@ -197,6 +203,8 @@ pub enum BadOption {
         line: String,
         wanted: &'static str,
     },
+    #[error("`{line}` in [Unit] is not {wanted}")]
+    Pace { line: String, wanted: &'static str },
     #[error("the section [{0}] must be written as [{SECTION}]")]
     Section(String),
     /// A key about the route, and the cause. The value may be secret.
@@ -222,7 +230,9 @@ impl ServiceOptions {
         let name = if name.is_template() { name.with_instance(1) } else { name.clone() };
         let state = file.values("Service", "StateDirectory").last();
         let keeps_state = state.is_some_and(|list| !list.is_empty());
-        let mut options = Self { keeps_state, clean_exit: CleanExit::of(file), ..Self::default() };
+        let (clean_exit, pace) = (CleanExit::of(file), Pace::read(file)?);
+        let mut options = Self { keeps_state, clean_exit, pace, ..Self::default() };
+        options.healthy_after = pace.monitor.unwrap_or(options.healthy_after);
         for line in lines {
             if line.section != SECTION {
                 return Err(BadOption::Section(line.section.clone()));
@@ -323,7 +333,7 @@ impl ServiceOptions {
             }
             "HealthInterval" => self.interval = check_time()?,
             "HealthTimeout" => self.timeout = check_time()?,
-            "HealthyAfter" => self.healthy_after = any_time()?,
+            "HealthyAfter" => (self.healthy_after, self.has_healthy_after) = (any_time()?, true),
             "HealthyWithin" => {
                 self.healthy_within =
                     time_in(CHECK_TIME_MIN, RUN_TIME_MAX, "a time from `100ms` to `24h`")?;
@@ -377,11 +387,19 @@ impl ServiceOptions {
         self.stays() || self.has_peers || self.stops_first || !self.published.is_empty()
     }
 
+    /// Returns `true` if an instance of a proven version gets clients from its first passed check on. An open port
+    /// does not say that it is ready.
+    pub fn serves_early(&self) -> bool {
+        matches!(self.check, Some(Check::Http(_) | Check::Exec(_)))
+            && !self.has_healthy_after
+            && !self.is_replaced_in_place()
+    }
+
     /// Returns the time in which an instance can replace another one. systemd gives a stop 90 s.
     pub fn progress_timeout(&self) -> Duration {
         let requests = if self.is_routed() { REQUESTS_TIME_MAX } else { Duration::ZERO };
         let stop = self.stop_after + requests + Duration::from_secs(100);
-        self.healthy_within.max(self.start_grace) + self.healthy_after + stop
+        self.healthy_within.max(self.start_grace) + self.healthy_after + stop + self.pace.delay
     }
 }
 
@@ -528,7 +546,7 @@ fn check(text: &str) -> Option<Check> {
 }
 
 /// Parses a time as Go or systemd writes it.
-fn time(text: &str) -> Option<Duration> {
+pub(super) fn time(text: &str) -> Option<Duration> {
     let text = text.replace(' ', "").replace("min", "m").replace("sec", "s");
     go_duration::parse(&text).or_else(|| scaled(&text, 1_000).map(Duration::from_millis))
 }

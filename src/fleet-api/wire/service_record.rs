@@ -106,6 +106,9 @@ pub struct Rollout {
     /// Versions of other services that must become stable before it begins, by service.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub awaits: BTreeMap<String, u32>,
+    /// `true` once an instance of the version has become healthy. A leader of 0.3.0 drops it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_proven: bool,
 }
 
 /// Point at which a deploy waits.
@@ -140,6 +143,12 @@ impl ServiceRecord {
     /// Returns `true` while a deploy waits for those of other services.
     pub fn is_awaiting(&self) -> bool {
         self.rollout.as_ref().is_some_and(|rollout| !rollout.awaits.is_empty())
+    }
+
+    /// Returns `true` if an instance with this file has been healthy, and its version is not given up.
+    pub fn is_proven(&self, hash: UnitHash) -> bool {
+        let next = self.next().filter(|_| self.rollout.as_ref().is_some_and(|it| it.is_proven));
+        next.into_iter().chain(self.stable()).any(|version| version.hash == hash)
     }
 
     /// Returns the version that instances with this file belong to.

@@ -1,4 +1,4 @@
-//! A machine's report about itself, for people and for monitoring. No decision depends on it.
+//! A machine's report about itself, for people and for monitoring. Only the size of a deploy's batches depends on it.
 
 use std::collections::BTreeMap;
 

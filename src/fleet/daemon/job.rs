@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use fleet_api::wire::registry::JobState;
+use fleet_api::wire::registry::Resources;
 use fleet_api::wire::service::SECTION;
 use fleet_api::wire::stack::STACK_KEY;
 use fleet_api::wire::{Requirements, ServiceOptions, UnitFile, UnitHash, UnitName, built};
@@ -74,6 +75,21 @@ impl Unit {
     /// Returns a `Data=` that another unit has too.
     pub fn shared_data(&self, other: &Self) -> Option<&str> {
         self.data().find(|name| other.is(|options| options.data.contains(*name)))
+    }
+
+    /// Returns `true` if it does no harm that more of its instances run than it should have.
+    pub fn may_overlap(&self) -> bool {
+        let is_single =
+            |it: &ServiceOptions| it.stays() || it.is_job || it.has_peers || it.stops_first;
+        !self.requirements.fence && !self.is(is_single)
+    }
+
+    /// Returns `true` if a machine may have room for another one only after this one has stopped.
+    pub fn takes_room(&self) -> bool {
+        let reserves = |options: &ServiceOptions| {
+            options.machine_ports().next().is_some() || options.needs != Resources::default()
+        };
+        !self.requirements.conflicts.is_empty() || self.is(reserves)
     }
 
     /// Returns `true` if it has a say in which other units its machine gets.

@@ -184,8 +184,10 @@ impl Source {
             for data in unit.data() {
                 desired.permits.entry(data.to_owned()).or_insert(Permit::Unchecked);
             }
-            let FedUnit { launched, hidden: is_hidden, image, .. } = fed.clone();
-            desired.units.insert(name.clone(), DesiredUnit { unit, launched, is_hidden, image });
+            let FedUnit { launched, hidden: is_hidden, proven: is_proven, image, .. } = fed.clone();
+            desired
+                .units
+                .insert(name.clone(), DesiredUnit { unit, launched, is_hidden, is_proven, image });
         }
         desired
     }

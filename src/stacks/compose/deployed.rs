@@ -10,7 +10,7 @@ use crate::compose::{Notes, Service, owners};
 use fleet_api::wire::isolation::STRANGER_KEY;
 use fleet_api::wire::service::SECTION;
 use fleet_api::wire::stack::STOP_FIRST_KEY;
-use fleet_api::wire::{UnitFile, UnitOption, image};
+use fleet_api::wire::{UnitFile, UnitOption, image, pace};
 
 /// Key of `[Unit]` that tells a version from one with the same tag.
 pub(super) const STAMP_KEY: &str = "X-Pulled";
@@ -116,9 +116,12 @@ fn choose_among(
     }
 
     // A container that gains nothing as its machine becomes a stranger with its next restart.
-    let unordered = |file: &UnitFile| file.without("Unit", STOP_FIRST_KEY);
+    let unordered = |file: &UnitFile| pace::without(file).without("Unit", STOP_FIRST_KEY);
     let unguarded = unordered(&service.file).without("Unit", STRANGER_KEY);
-    if is_same(deployed, &unordered(&service.file)) {
+    if is_same(&pace::without(deployed), &pace::without(&service.file)) {
+        // A new pace is no reason for an update. The next change has it.
+        service.file = with_commands_of(deployed, &service.file);
+    } else if is_same(deployed, &unordered(&service.file)) {
         // The order counts from the next change on, which has the key.
         service.file = unordered(&service.file);
     } else if is_same(deployed, &unguarded)

@@ -141,6 +141,8 @@ pub(super) struct Draft {
     pub(super) has_peers: bool,
     /// `true` for `order: stop-first`.
     pub(super) stops_first: bool,
+    /// Lines of `[Unit]` for the rest of `update_config`.
+    pub(super) pace: Vec<(&'static str, String)>,
     /// `true` if an exit with 0 ends it.
     pub(super) may_end: bool,
     pub(super) stop_seconds: Option<u64>,
@@ -271,6 +273,9 @@ impl Draft {
         lines.list("Unit", EXTERNAL_KEY, &self.external_networks);
         let stops_first = self.stops_first && self.kind == Kind::Replicated;
         lines.list("Unit", STOP_FIRST_KEY, stops_first.then_some("true"));
+        for (key, value) in self.pace.iter().filter(|_| self.kind != Kind::Job) {
+            lines.add("Unit", key, value);
+        }
         // `LoadCredential=` fails a start without the file, and no stop needs it.
         lines.list(
             "Service",

@@ -9,6 +9,8 @@ use crate::compose::{
     Note, Notes, advice, build, checks, flags, networks, peers, placement, ports, traefik, unused,
 };
 use base::docker::RESOLVER;
+use fleet_api::wire::pace;
+use fleet_api::wire::service::TIME_MAX;
 use fleet_api::wire::service::is_dns_name;
 
 /// Keys that other steps read.
@@ -248,7 +250,7 @@ fn deploy(draft: &mut Draft, deploy: &Item, notes: &mut Notes) -> Result<(), Not
             ("mode", "global") => draft.kind = Kind::Global,
             ("mode", "replicated-job") => draft.kind = Kind::Job,
             ("replicas", _) => draft.set("Instances", item.text()?),
-            ("update_config", _) => update_order(draft, item, notes)?,
+            ("update_config", _) => update_config(draft, item, notes)?,
             ("endpoint_mode" | "rollback_config", _) => {
                 notes.warn(item.note("it has no effect here"));
             }
@@ -260,15 +262,28 @@ fn deploy(draft: &mut Draft, deploy: &Item, notes: &mut Notes) -> Result<(), Not
     Ok(())
 }
 
-fn update_order(draft: &mut Draft, config: &Item, notes: &mut Notes) -> Result<(), Note> {
+fn update_config(draft: &mut Draft, config: &Item, notes: &mut Notes) -> Result<(), Note> {
+    let time = |item: &Item| match item.time()? {
+        time if time > TIME_MAX => Err(item.note("it must be at most `1h`")),
+        time => Ok(format!("{}ms", time.as_millis())),
+    };
+
     for (key, item) in config.entries()? {
         match (key, item.text().unwrap_or_default()) {
             ("order", "stop-first") => draft.stops_first = true,
-            // It is the rule, unless the service has data or ports.
-            ("order", "" | "start-first") => {}
+            // These are the rule. A service with data or ports stops first all the same.
+            ("order", "start-first")
+            | ("failure_action", "rollback")
+            | ("order" | "parallelism" | "delay" | "monitor", "") => {}
             ("order", _) => notes.warn(
                 item.note("this is not `stop-first` or `start-first`, and counts as the second"),
             ),
+            ("parallelism", text) => {
+                let count = text.parse::<u64>().map_err(|_| item.note("it must be a number"))?;
+                draft.pace.push((pace::PARALLELISM_KEY, count.to_string()));
+            }
+            ("delay", _) => draft.pace.push((pace::DELAY_KEY, time(item)?)),
+            ("monitor", _) => draft.pace.push((pace::MONITOR_KEY, time(item)?)),
             _ => notes.warn(item.note("it has no effect here")),
         }
     }

@@ -25,6 +25,8 @@ pub struct DesiredUnit {
     pub launched: bool,
     /// `true` if clients should not find it.
     pub is_hidden: bool,
+    /// `true` if it gets clients from its first passed check on.
+    pub is_proven: bool,
     /// Image of its version, with a digest.
     pub image: Option<String>,
 }
@@ -95,10 +97,11 @@ pub fn desired(cluster: &Cluster, me: &MachineObject) -> DesiredUnits {
         let is_transferred = |data| cluster.catalog().transfers_of(data).next().is_some();
         let launched = job.target_state == JobState::Launched && !unit.data().any(is_transferred);
         let is_hidden = cluster.services().hides(unit);
+        let is_proven = cluster.services().vouches_for(unit);
         let image = cluster.services().image_of(unit).map(|pin| pin.reference.clone());
         let image = image.filter(|reference| !reference.is_empty());
         let unit = unit.clone();
-        units.insert(name.to_owned(), DesiredUnit { unit, launched, is_hidden, image });
+        units.insert(name.to_owned(), DesiredUnit { unit, launched, is_hidden, is_proven, image });
     }
     // Without its file, a unit that has no machine may be global.
     let may_be_here = |name: &&String| {
@@ -164,7 +167,10 @@ mod tests {
     fn desired_units(units: &[(&str, &str, bool)]) -> DesiredUnits {
         let one = |&(name, text, launched): &(&str, &str, bool)| {
             let unit = unit(name, text);
-            (name.to_owned(), DesiredUnit { unit, launched, is_hidden: false, image: None })
+            (
+                name.to_owned(),
+                DesiredUnit { unit, launched, is_hidden: false, is_proven: false, image: None },
+            )
         };
         DesiredUnits { units: units.iter().map(one).collect(), ..DesiredUnits::default() }
     }

@@ -27,6 +27,7 @@ use crate::daemon::agent::unit_jobs::{
 };
 use crate::daemon::cluster::Cluster;
 use crate::daemon::job::Unit;
+use crate::daemon::services::health::Past;
 use crate::daemon::services::monitor::Launch;
 use crate::daemon::view::pause_after_round;
 use base::backoff::Backoff;
@@ -262,7 +263,12 @@ impl Agent {
                 let error = self.start_errors.get(name).cloned();
                 let launch =
                     Launch { is_hidden: wanted.is_hidden, has_started: loaded.has_started, error };
-                self.context.monitor.watch(&wanted.unit, launch, ran_before.contains(name));
+                let past = match (ran_before.contains(name), wanted.is_proven) {
+                    (true, _) => Past::Adopted,
+                    (false, true) => Past::ProvenVersion,
+                    (false, false) => Past::None,
+                };
+                self.context.monitor.watch(&wanted.unit, launch, past);
             }
         }
     }

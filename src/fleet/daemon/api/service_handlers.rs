@@ -198,10 +198,15 @@ fn status<'a>(cluster: &'a Cluster, service: &'a Service) -> Status<'a> {
         };
         let only_leave =
             survey.missing.len() == survey.surplus.len() && survey.surplus.iter().all(is_own);
-        let is_complete =
-            survey.is_complete() || (record.rollout.is_none() && only_leave && !survey.is_stopping);
+        let is_complete = survey.is_complete()
+            || (record.rollout.is_none() && only_leave && !survey.is_stopping());
         let is_busy = survey.is_busy() || !survey.surplus.iter().all(is_own);
-        let members = survey.members().copied().collect();
+        let silent = survey.silent.iter().map(|member| Member {
+            condition: Condition::Unhealthy,
+            failure: "its machine does not answer",
+            ..*member
+        });
+        let members = survey.kept.iter().chain(&survey.surplus).copied().chain(silent).collect();
         Status { members, wanted: survey.serving, is_complete, is_busy }
     }
 }

@@ -100,6 +100,7 @@ fn feed(cluster: &Cluster, machine: &MachineObject) -> Feed {
         hash: desired.unit.hash,
         launched: desired.launched,
         hidden: desired.is_hidden,
+        proven: desired.is_proven,
         image: desired.image,
     };
     let units = units.into_iter().map(|(name, unit)| (name, fed(unit))).collect();

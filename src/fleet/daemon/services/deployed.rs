@@ -171,6 +171,12 @@ impl Services {
         service.images.get(&unit.essence)
     }
 
+    /// Returns `true` for an instance that may serve before it is healthy, since others of its version have been.
+    pub fn vouches_for(&self, unit: &Unit) -> bool {
+        unit.is(ServiceOptions::serves_early)
+            && self.owner(&unit.name).is_some_and(|service| service.record.is_proven(unit.hash))
+    }
+
     /// Returns `true` if clients should not find an instance.
     pub fn hides(&self, unit: &Unit) -> bool {
         let version =

@@ -3,6 +3,8 @@
 //! The record has the last id that was reached, and each agent picks its version by that. A failure sends the
 //! mark back the same way. Daemons of CoreOS change at the end, when the job gets the new file.
 
+use std::time::Duration;
+
 use crate::daemon::cluster::Cluster;
 use crate::daemon::engine::orders::Order;
 use crate::daemon::services::Service;
@@ -12,16 +14,16 @@ use fleet_api::wire::JobState;
 use fleet_api::wire::service_api::Condition;
 use fleet_api::wire::service_record::{Hold, ServiceRecord};
 
-/// Returns the next orders. `has_timed_out` returns `true` if the deploy has waited too long.
+/// Returns the next orders. `stalled` returns the time since the last step, or since its argument has changed.
 pub fn next(
     cluster: &Cluster,
     service: &Service,
-    has_timed_out: impl FnOnce(usize) -> bool,
+    stalled: impl FnOnce(usize) -> Duration,
 ) -> Vec<Order> {
     let rollout = service.record.rollout.as_ref().filter(|rollout| rollout.awaits.is_empty());
     let Some(rollout) = rollout else { return Vec::new() };
     let Some(next) = service.next() else { return Vec::new() };
-    let name = service.name.to_string();
+    let (name, options) = (service.name.to_string(), service.options());
     let is_first = service.record.stable.is_none();
     let mark = |id: &str| {
         tracing::debug!(service = %service.name, up_to = id, rollout.is_returning, "global rollout step planned");
@@ -41,7 +43,7 @@ pub fn next(
     };
     if rollout.is_returning {
         if old.first().is_some_and(|member| member.condition == Condition::Starting)
-            && !has_timed_out(0)
+            && stalled(0) < options.progress_timeout()
         {
             return Vec::new();
         }
@@ -56,7 +58,7 @@ pub fn next(
     }
     let waiting = new.iter().filter(|member| member.condition != Condition::Healthy);
     if let Some(member) = waiting.max_by_key(|member| member.condition) {
-        if !member.condition.is_broken() && !has_timed_out(0) {
+        if !member.condition.is_broken() && stalled(0) < options.progress_timeout() {
             return Vec::new();
         }
         let failure =
@@ -68,6 +70,7 @@ pub fn next(
         _ if matches!(rollout.hold, Some(Hold::Canary(count)) if new.len() >= count as usize) => {
             Vec::new()
         }
+        Some(_) if !new.is_empty() && stalled(1) < options.pace.delay => Vec::new(),
         Some(id) => vec![mark(id)],
         None if rollout.hold.is_some() => Vec::new(),
         None => vec![edit(service, ServiceRecord::finish)],

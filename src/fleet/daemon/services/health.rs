@@ -4,6 +4,7 @@
 //!   starting ─ passes for HealthyAfter ─▶ healthy ◀─ passes again ─▶ unhealthy
 //!       └─ ends, or does not pass in HealthyWithin ─▶ failed           └─▶ restart, restart, another machine
 //! ```
+//! An instance of a proven version has clients from its first passed check on, and fails with its checks.
 //! After a restart, by systemd or by us, a unit must pass for `HealthyAfter` again.
 
 use std::time::Duration;
@@ -60,6 +61,16 @@ pub enum Seen {
     Done,
 }
 
+/// Reason to trust a unit before it has passed for `HealthyAfter`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Past {
+    None,
+    /// Other instances of its version have been healthy.
+    ProvenVersion,
+    /// An earlier daemon has left it running.
+    Adopted,
+}
+
 /// One life of a unit's process.
 #[derive(Debug)]
 struct Run {
@@ -91,6 +102,7 @@ impl Run {
 #[derive(Debug)]
 pub struct Tracker {
     options: ServiceOptions,
+    past: Past,
     run: Run,
     report: HealthReport,
     was_healthy: bool,
@@ -105,15 +117,17 @@ pub struct Tracker {
 
 impl Tracker {
     /// Returns the tracker of a unit that starts now, or that an earlier daemon has left running.
-    pub fn new(options: ServiceOptions, is_adopted: bool, now: Instant) -> Self {
+    pub fn new(options: ServiceOptions, past: Past, now: Instant) -> Self {
         Self {
             options,
-            run: Run { is_proven: is_adopted, ..Run::at(now) },
+            past,
+            run: Run { is_proven: past == Past::Adopted, ..Run::at(now) },
             report: HealthReport {
                 condition: Condition::Starting,
                 last_failure: String::new(),
                 wants_to_move: false,
                 keeps_failing: false,
+                serves_early: false,
             },
             was_healthy: false,
             down_since: None,
@@ -166,7 +180,9 @@ impl Tracker {
             Seen::Fails(why) => {
                 self.run.was_active = true;
                 self.run.passes_since = None;
-                if has_timed_out || (self.run.is_proven && self.was_healthy) {
+                let has_served =
+                    self.report.serves_early || (self.run.is_proven && self.was_healthy);
+                if has_timed_out || has_served {
                     if self.options.stays() {
                         self.restart_at.get_or_insert(now + DATA_RESTART_DELAY);
                     }
@@ -180,6 +196,9 @@ impl Tracker {
             }
         }
         self.report.keeps_failing = self.keeps_failing(now);
+        self.report.serves_early = self.past == Past::ProvenVersion
+            && self.report.condition == Condition::Starting
+            && self.run.passes_since.is_some();
         if self.restart_at.take_if(|at| *at <= now).is_none() || self.options.is_job {
             return false;
         }
@@ -218,7 +237,8 @@ impl Tracker {
     /// Returns `true` if clients should find the unit. One that is replaced in place has no other instance to wait
     /// behind, so it serves while it proves itself. Peers pass their checks only once they have found each other.
     pub fn serves(&self) -> bool {
-        let is_early = (self.options.is_replaced_in_place() && self.run.passes_since.is_some())
+        let is_early = self.report.serves_early
+            || (self.options.is_replaced_in_place() && self.run.passes_since.is_some())
             || (self.options.has_peers && self.run.was_active);
         let is_ready = self.report.condition == Condition::Healthy || is_early;
         is_ready && !self.run.has_ended && !self.options.is_job
@@ -285,7 +305,7 @@ mod tests {
         let options = ServiceOptions { healthy_within: Duration::from_secs(20), ..options };
         let start = Instant::now();
         let mut events = Vec::new();
-        let mut tracker = Tracker::new(options, false, start);
+        let mut tracker = Tracker::new(options, Past::None, start);
         for second in 0..seconds {
             let before = tracker.report().clone();
             let restarts = tracker.observe(seen(second), start + Duration::from_secs(second));
@@ -315,7 +335,7 @@ mod tests {
     #[test]
     fn quick_start_is_seen_soon_and_a_slow_one_is_checked_each_second() {
         let start = Instant::now();
-        let tracker = Tracker::new(ServiceOptions::default(), false, start);
+        let tracker = Tracker::new(ServiceOptions::default(), Past::None, start);
         let wait = |millis| {
             let now = start + Duration::from_millis(millis);
             (tracker.next_look(now) - now).as_millis()
@@ -328,7 +348,7 @@ mod tests {
         let now = Instant::now();
         let mut tracker = Tracker::new(
             ServiceOptions { has_peers: true, ..ServiceOptions::default() },
-            false,
+            Past::None,
             now,
         );
         let serves =
@@ -340,10 +360,23 @@ mod tests {
     }
 
     #[test]
+    fn proven_version_serves_at_once_and_fails_with_its_check() {
+        let now = Instant::now();
+        let mut tracker = Tracker::new(ServiceOptions::default(), Past::ProvenVersion, now);
+        let seen = [fails(), Seen::Passes, fails(), Seen::Passes].map(|seen| {
+            tracker.observe(seen, now);
+            (tracker.serves(), tracker.report().condition)
+        });
+
+        let (starting, failed) = (Condition::Starting, Condition::Failed);
+        assert_eq!(seen, [(false, starting), (true, starting), (false, failed), (false, failed)]);
+    }
+
+    #[test]
     fn only_enough_failed_checks_in_a_row_count() {
         let options = ServiceOptions { failures: 3, ..ServiceOptions::default() };
         let now = Instant::now();
-        let mut tracker = Tracker::new(options, true, now);
+        let mut tracker = Tracker::new(options, Past::Adopted, now);
         let serves = [true, false, false, true, false, false, false].map(|passes| {
             tracker.observe(if passes { Seen::Passes } else { fails() }, now);
             tracker.serves()
@@ -354,7 +387,7 @@ mod tests {
     #[test]
     fn third_crash_marks_a_unit_until_the_next_one_is_overdue() {
         let start = Instant::now();
-        let mut tracker = Tracker::new(ServiceOptions::default(), false, start);
+        let mut tracker = Tracker::new(ServiceOptions::default(), Past::None, start);
         let marked = (0..1_000).filter(|second| {
             let crashes = [100, 200, 300, 400].contains(second);
             let seen = if crashes { Seen::Down("status 1".to_owned()) } else { Seen::Passes };

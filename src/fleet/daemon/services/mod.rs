@@ -2,11 +2,12 @@
 //!
 //! ```text
 //!   API:           releases ─▶ registry ─▶ deployed
-//!   leader:        deployed ─▶ survey ─▶ rollout, global_rollout, runs ─▶ orders
-//!   each machine:  checks, life ─▶ monitor, health ─▶ directory ─▶ dns, steady, losses ─▶ forwarding
+//!   leader:        deployed ─▶ survey ─▶ batches, placing ─▶ rollout, global_rollout, runs ─▶ orders
+//!   each machine:  containers ─▶ checks, life ─▶ monitor, health ─▶ directory ─▶ dns, steady, losses ─▶ forwarding
 //! ```
 //! **Not here:** the HTTP handlers (`api`), and the reverse proxy (vulcand).
 
+mod batches;
 pub mod checks;
 pub mod containers;
 pub mod deployed;
@@ -18,6 +19,7 @@ pub mod health;
 mod life;
 pub mod losses;
 pub mod monitor;
+pub mod placing;
 mod refusal;
 pub mod releases;
 pub mod rollout;

@@ -21,7 +21,7 @@ use crate::daemon::job::Unit;
 use crate::daemon::registry::RegistryClient;
 use crate::daemon::services::checks::{Checker, Container};
 use crate::daemon::services::directory::{self, Directory, Entry, Place};
-use crate::daemon::services::health::{Seen, Tracker};
+use crate::daemon::services::health::{Past, Seen, Tracker};
 pub use crate::daemon::services::life::Launch;
 use crate::daemon::services::life::Life;
 use base::systemd::{Systemd, UnitName};
@@ -93,7 +93,7 @@ impl Monitor {
     }
 
     /// Begins to watch a unit, or updates what is known of it.
-    pub fn watch(self: &Arc<Self>, unit: &Arc<Unit>, launch: Launch, is_adopted: bool) {
+    pub fn watch(self: &Arc<Self>, unit: &Arc<Unit>, launch: Launch, past: Past) {
         let (Some(options), Ok(name)) = (unit.service.as_deref(), to_systemd_name(&unit.name))
         else {
             return;
@@ -113,7 +113,7 @@ impl Monitor {
             turn: tokio::sync::Mutex::default(),
         });
         self.watched.lock().insert(name.to_string(), watched.clone());
-        let tracker = Tracker::new(options.clone(), is_adopted, Instant::now());
+        let tracker = Tracker::new(options.clone(), past, Instant::now());
         self.report(name.as_str(), Some(tracker.report().clone()));
         let monitor = self.clone();
         self.tasks.spawn_until_stopped("monitor", async move {
@@ -273,10 +273,11 @@ impl Monitor {
             report.condition = Condition::Standby;
         }
         let list = list.filter(|_| !is_hidden);
+        report.serves_early &= list == Some(List::Healthy);
         if let Err(failure) = self.list(watched, list).await
             && list == Some(List::Healthy)
         {
-            report.condition = Condition::Starting;
+            (report.condition, report.serves_early) = (Condition::Starting, false);
             report.last_failure = shortened(format!("it cannot be listed: {failure}"));
         }
         self.report(watched.unit.name.as_str(), Some(report));

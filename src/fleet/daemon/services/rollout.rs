@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!   an instance is missing       ─▶ create it
-//!   one is outdated or must move ─▶ create another one, wait until it is healthy, remove the old one
+//!   its machine is silent        ─▶ create another one, and remove it once that is up
+//!   one is outdated or must move ─▶ create another one, wait until it is up, remove the old one; see `batches`
 //!     … and there is no room     ─▶ remove the old one first
 //!     … and it has data or ports ─▶ give it the new file, so that it stops and starts where it is
 //!   a new version breaks         ─▶ the stable one is the goal again
@@ -19,7 +20,9 @@ use crate::daemon::cluster::Cluster;
 use crate::daemon::engine::drain::halt;
 use crate::daemon::engine::orders::Order;
 use crate::daemon::job::Unit;
-use crate::daemon::placements::{Placements, Space};
+use crate::daemon::placements::Placements;
+use crate::daemon::services::batches::Batches;
+use crate::daemon::services::placing::{Placer, free_numbers, group};
 use crate::daemon::services::survey::{self, Member, Survey};
 use crate::daemon::services::{Service, global_rollout};
 use fleet_api::wire::ServiceOptions;
@@ -85,15 +88,19 @@ impl Rollouts {
                 now - since
             };
             if service.is_global() {
-                let has_timed_out = |ready| stalled(ready) >= service.options().progress_timeout();
-                orders.extend(global_rollout::next(cluster, service, has_timed_out));
+                orders.extend(global_rollout::next(cluster, service, stalled));
             } else {
                 let survey = Survey::of(cluster, service);
-                let mut step =
-                    Step { cluster, service, survey: &survey, placements: &mut placements };
+                let next = service.next().filter(|_| !service.record.is_awaiting());
+                let is_new =
+                    |member: &&Member<'_>| next.is_some_and(|it| it.hash == member.unit.hash);
+                let up = survey.members().filter(is_new).filter(|member| member.is_up()).count();
+                let stalled = next.map_or_default(|_| stalled(up));
+
+                let placements = &mut placements;
+                let mut step = Step { cluster, service, survey: &survey, placements, up, stalled };
                 let changes = step.changes();
-                let changes =
-                    step.verdict(changes.is_empty(), stalled).map_or(changes, |order| vec![order]);
+                let changes = step.verdict(changes.is_empty()).map_or(changes, |order| vec![order]);
                 if !changes.is_empty() {
                     tracing::debug!(
                         service = %service.name,
@@ -140,31 +147,8 @@ pub fn edit(service: &Service, how: impl FnOnce(&mut ServiceRecord)) -> Order {
     Order::Save(service.name.to_string(), Box::new(record), Some(service.index))
 }
 
-/// Returns an instance of a template with its companions.
-pub fn group(cluster: &Cluster, template: &Arc<Unit>, number: u32) -> Vec<Arc<Unit>> {
-    let templates = [template].into_iter().chain(survey::companions(cluster, &template.name));
-    templates.map(|template| Arc::new(template.instance(number))).collect()
-}
-
 fn create(template: &Unit, number: u32, machine: &str) -> Order {
     Order::Create(Arc::new(template.instance(number)), Some(machine.to_owned()))
-}
-
-/// By machine, the number of instances that will stay, and of all.
-struct Crowds<'a>(BTreeMap<&'a str, (usize, usize)>);
-
-impl<'a> Crowds<'a> {
-    fn of(survey: &Survey<'a>) -> Self {
-        let kept = survey::by_machine(survey.kept.iter());
-        let all = survey::by_machine(survey.members()).into_iter();
-        Self(all.map(|(id, all)| (id, (kept.get(id).copied().unwrap_or(0), all))).collect())
-    }
-
-    fn add(&mut self, machine: &'a str) {
-        let (kept, all) = self.0.entry(machine).or_default();
-        *kept += 1;
-        *all += 1;
-    }
 }
 
 /// One step for the instances of a template.
@@ -173,12 +157,15 @@ struct Step<'a, 'b> {
     service: &'a Service,
     survey: &'b Survey<'a>,
     placements: &'b mut Option<Placements<'a>>,
+    /// Number of the deploy's new instances that are up, and the time since that has changed.
+    up: usize,
+    stalled: Duration,
 }
 
 impl<'a> Step<'a, '_> {
     /// Ends a deploy that has failed or is complete. `is_still` if nothing is to be done for its instances now.
-    fn verdict(&self, is_still: bool, stalled: impl FnOnce(usize) -> Duration) -> Option<Order> {
-        let Self { cluster, service, survey, .. } = self;
+    fn verdict(&self, is_still: bool) -> Option<Order> {
+        let Self { cluster, service, survey, up, stalled, .. } = *self;
         let rollout =
             service.record.rollout.as_ref().filter(|rollout| rollout.awaits.is_empty())?;
         let (next, options) = (service.next()?, service.options());
@@ -189,8 +176,6 @@ impl<'a> Step<'a, '_> {
         }
 
         let new = || survey.members().filter(|member| member.unit.hash == next.hash);
-        let ready = new().filter(|member| member.condition.is_ready()).count();
-        let stalled = stalled(ready);
         let has_grace =
             service.record.stable.is_none() && stalled < options.start_grace && !self.is_heir();
         if let Some(broken) = new().find(|member| member.condition.is_broken() && !has_grace) {
@@ -198,12 +183,18 @@ impl<'a> Step<'a, '_> {
                 record.fail_by(broken.culprit(), &broken.describe(cluster));
             }));
         }
+        let is_proven = new().any(|member| member.condition.is_ready());
+        if is_proven && !rollout.is_proven && options.serves_early() && !survey.missing.is_empty() {
+            return Some(edit(service, |record| {
+                record.rollout.iter_mut().for_each(|rollout| rollout.is_proven = true);
+            }));
+        }
         // With machines down, the version is proved by the instances that fit.
-        let is_short = is_still && ready > 0 && rollout.hold.is_none();
+        let is_short = is_still && up > 0 && rollout.hold.is_none();
         let may_lack = |member: &Member<'_>| is_short && member.condition == Condition::Unplaced;
         let awaited = new().find(|member| !member.condition.is_ready() && !may_lack(member));
         let has_all = survey.missing.is_empty() || is_short;
-        if awaited.is_none() && has_all && survey.surplus.is_empty() && !survey.is_stopping {
+        if awaited.is_none() && has_all && survey.surplus.is_empty() && !survey.is_stopping() {
             let is_done = rollout.hold.is_none()
                 && new().all(|member| member.condition != Condition::Standby);
             return is_done.then(|| edit(service, ServiceRecord::finish));
@@ -242,36 +233,39 @@ impl<'a> Step<'a, '_> {
         {
             return halt(self.cluster, leaving.machine, failed.describe(self.cluster));
         }
+
         let mut orders = self.companions();
-        if !orders.is_empty() || missing.is_empty() || self.survey.is_stopping {
+        let batches = Batches { cluster: self.cluster, service: self.service, survey: self.survey };
+        if !orders.is_empty() || missing.is_empty() || batches.awaits_stops() {
             return orders;
         }
-        if let Some(gap) = missing.len().checked_sub(surplus.len()).filter(|gap| *gap > 0) {
-            let mut crowds = Crowds::of(self.survey);
-            let numbers = self.free_numbers();
-            for (template, number) in missing.iter().zip(numbers).take(gap.min(ORDERS_MAX)) {
-                match self.place(template, number, &crowds, None) {
-                    Some(machine) => {
-                        crowds.add(machine);
-                        orders.push(create(template, number, machine));
-                    }
-                    // It waits for the machine of its own data. A higher number would begin without any.
-                    None if self.has_own_data(template, number) => {
-                        orders.push(Order::Create(Arc::new(template.instance(number)), None));
-                    }
-                    None => break,
-                }
-            }
+        if missing.len() > surplus.len() {
+            orders = self.additions(&missing[..missing.len() - surplus.len()]);
         }
-        let is_settled = !self.survey.is_busy()
-            && kept
-                .iter()
-                .all(|member| member.condition != Condition::Failed && !member.is_waiting);
-        if orders.is_empty() && is_settled { self.replacement(missing[0]) } else { orders }
+        if orders.is_empty() && !self.pauses() {
+            self.replacements(&batches, missing[0])
+        } else {
+            orders
+        }
     }
 
-    fn has_own_data(&self, template: &Unit, number: u32) -> bool {
-        template.instance(number).data().any(|name| self.cluster.data().contains_key(name))
+    /// Creates instances that replace none, as far as the machines have room for them.
+    fn additions(&mut self, templates: &[&Arc<Unit>]) -> Vec<Order> {
+        let (cluster, numbers) = (self.cluster, free_numbers(self.cluster, &self.service.name));
+        let mut placer = self.placer();
+        let add = |(template, number): (&&Arc<Unit>, u32)| {
+            let machine = placer.place(template, number, |_| true).map(str::to_owned);
+            let unit = Arc::new(template.instance(number));
+            // It waits for the machine of its own data. A higher number would begin without any.
+            let has_data = unit.data().any(|name| cluster.data().contains_key(name));
+            (machine.is_some() || has_data).then_some(Order::Create(unit, machine))
+        };
+        templates.iter().zip(numbers).take(ORDERS_MAX).map_while(add).collect()
+    }
+
+    /// Returns `true` during the delay between two batches.
+    fn pauses(&self) -> bool {
+        self.up > 0 && self.stalled < self.service.options().pace.delay
     }
 
     /// Gives the next outdated instance the wanted version on its machine. Returns `None` if it is to be replaced by
@@ -305,7 +299,7 @@ impl<'a> Step<'a, '_> {
         }
         if is_new
             && old.condition.is_ready()
-            && self.survey.members().any(|it| self.is_returning_peer(it))
+            && (self.pauses() || self.survey.members().any(|it| self.is_returning_peer(it)))
         {
             return Some(Vec::new());
         }
@@ -331,16 +325,18 @@ impl<'a> Step<'a, '_> {
 
     /// Removes the instances that the service can spare.
     fn removals(&self) -> Vec<Order> {
-        let Survey { kept, surplus, serving, .. } = self.survey;
+        let Survey { kept, surplus, silent, serving, .. } = self.survey;
+        // A drain and a restart stop at the first failure, so they wait for health.
+        let is_moving = surplus.iter().any(|member| member.is_leaving);
         // One that has become unhealthy does not wait for a replacement, so it holds up none.
         let counts = |member: &&Member<'_>| {
             matches!(
                 member.condition,
                 Condition::Healthy | Condition::Unhealthy | Condition::Stopped
-            )
+            ) || (member.serves_early && !is_moving)
         };
-        let replaced =
-            (kept.iter().filter(counts).count() + surplus.len()).saturating_sub(*serving);
+        let counted = kept.iter().filter(counts).count();
+        let replaced = (counted + surplus.len()).saturating_sub(*serving);
         let is_replacing = surplus.iter().any(|member| {
             member.is_leaving || !kept.iter().any(|own| own.unit.essence == member.unit.essence)
         });
@@ -351,10 +347,12 @@ impl<'a> Step<'a, '_> {
             // Without a machine it would take the place that is freed for a new one.
             *at < replaced
                 || member.condition == Condition::Unplaced
-                || (member.condition != Condition::Healthy && (*at < too_many || is_given_up))
+                || (!member.serves() && (*at < too_many || is_given_up))
         };
         let spare = surplus.iter().rev().enumerate().filter(goes);
-        spare.flat_map(|(_, member)| self.removal(member)).collect()
+        let lacking = serving.saturating_sub(counted + surplus.len());
+        let spare = spare.map(|(_, member)| member).chain(silent.iter().skip(lacking));
+        spare.flat_map(|it| self.removal(it)).collect()
     }
 
     fn removal(&self, member: &Member<'_>) -> Vec<Order> {
@@ -388,13 +386,37 @@ impl<'a> Step<'a, '_> {
         orders
     }
 
+    /// Begins the next batch, as far as the machines have room for it.
+    fn replacements(&mut self, batches: &Batches<'_, '_>, template: &Arc<Unit>) -> Vec<Order> {
+        let (size, is_calm) = (batches.size(template), !self.survey.is_stopping());
+        match size {
+            0 => return Vec::new(),
+            1 if is_calm => return self.replacement(template),
+            _ => {}
+        }
+
+        let numbers = free_numbers(self.cluster, &self.service.name).take(size.min(ORDERS_MAX));
+        let (mut placer, mut starting) = (self.placer(), BTreeMap::new());
+        let add = |number| {
+            let has_memory =
+                |id: &str| batches.has_memory(id, starting.get(id).copied().unwrap_or(0));
+            let machine = placer.place(template, number, has_memory)?;
+            *starting.entry(machine).or_default() += 1;
+            Some(create(template, number, machine))
+        };
+        let orders: Vec<_> = numbers.map_while(add).collect();
+        if orders.is_empty() && is_calm { self.replacement(template) } else { orders }
+    }
+
     /// Creates one more instance than the service needs, or makes room for it.
     fn replacement(&mut self, template: &Arc<Unit>) -> Vec<Order> {
         let Some(old) = self.survey.surplus.last() else { return Vec::new() };
-        let Some(number) = self.free_numbers().next() else { return Vec::new() };
-        let crowds = Crowds::of(self.survey);
+        let Some(number) = free_numbers(self.cluster, &self.service.name).next() else {
+            return Vec::new();
+        };
         let requested = self.cluster.moves().get(old.unit.name.as_str());
-        if let Some(machine) = self.place(template, number, &crowds, requested) {
+        let is_wanted = |id: &str| requested.is_none_or(|only| only == id);
+        if let Some(machine) = self.placer().place(template, number, is_wanted) {
             // Another instance would run beside the old one. A fence does not prevent that: it has a lease of its own.
             return if template.requirements.fence || template.is(|options| options.stops_first) {
                 self.removal(old)
@@ -405,12 +427,10 @@ impl<'a> Step<'a, '_> {
         if requested.is_some() {
             return vec![Order::EndMove(old.unit.name.to_string())];
         }
-        let healthy =
-            self.survey.members().filter(|member| member.condition == Condition::Healthy).count();
+        let healthy = self.survey.members().filter(|member| member.serves()).count();
         let placed = self.survey.members().filter(|member| !member.machine.is_empty()).count();
-        let may_go = |member: &&Member<'_>| {
-            member.condition != Condition::Healthy || healthy >= self.survey.serving.min(placed)
-        };
+        let may_go =
+            |member: &&Member<'_>| !member.serves() || healthy >= self.survey.serving.min(placed);
         let group = group(self.cluster, template, number);
         let mut placements = Placements::with_transits(self.cluster);
         let mut candidates = self.survey.surplus.iter().rev().filter(may_go);
@@ -421,44 +441,10 @@ impl<'a> Step<'a, '_> {
         self.removal(victim)
     }
 
-    /// Chooses a machine for a new instance. It prefers free disk space, then the fewest instances that will stay.
-    fn place(
-        &mut self,
-        template: &Arc<Unit>,
-        number: u32,
-        crowds: &Crowds<'_>,
-        only: Option<&String>,
-    ) -> Option<&'a str> {
-        let group = group(self.cluster, template, number);
+    fn placer(&mut self) -> Placer<'a, '_> {
         let placements =
             self.placements.get_or_insert_with(|| Placements::with_transits(self.cluster));
-        let levels: BTreeSet<_> = crowds.0.values().copied().chain([(0, 0)]).collect();
-        Space::ALL.into_iter().find_map(|space| {
-            levels.iter().find_map(|level| {
-                placements.relocate_among(space, &group, "", |id, _| {
-                    only.is_none_or(|only| only == id)
-                        && crowds.0.get(id).unwrap_or(&(0, 0)) == level
-                })
-            })
-        })
-    }
-
-    /// Returns the numbers of which the registry has no trace.
-    fn free_numbers(&self) -> impl Iterator<Item = u32> + use<'a> {
-        let cluster = self.cluster;
-        let name = &self.service.name;
-        let companions = survey::companions(cluster, name);
-        (1..u32::MAX).filter(move |number| {
-            [name].into_iter().chain(companions.iter().map(|companion| &companion.name)).all(
-                |template| {
-                    let unit = template.with_instance(*number).to_string();
-                    cluster.job(&unit).is_none()
-                        && cluster.running_on(&unit).next().is_none()
-                        && !cluster.moves().contains_key(&unit)
-                        && !cluster.transits().contains_key(&unit)
-                },
-            )
-        })
+        Placer::new(self.cluster, self.survey, placements)
     }
 }
 

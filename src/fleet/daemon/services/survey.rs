@@ -25,6 +25,8 @@ pub struct Member<'a> {
     pub is_leaving: bool,
     /// `true` if its agent does not start it yet, as without its data. `failure` has the reason.
     pub is_waiting: bool,
+    /// `true` if it is still starting, but has clients already.
+    pub serves_early: bool,
 }
 
 impl<'a> Member<'a> {
@@ -61,7 +63,19 @@ impl<'a> Member<'a> {
             && report.is_none()
             && !reason.is_empty()
             && state.is_some_and(|state| state.active_state == "inactive");
-        Self { unit, machine, condition, failure, is_leaving, is_waiting }
+        let serves_early =
+            condition == Condition::Starting && report.is_some_and(|it| it.serves_early);
+        Self { unit, machine, condition, failure, is_leaving, is_waiting, serves_early }
+    }
+
+    /// Returns `true` if clients find it.
+    pub fn serves(&self) -> bool {
+        self.condition == Condition::Healthy || self.serves_early
+    }
+
+    /// Returns `true` if it can do the work of another instance.
+    pub fn is_up(&self) -> bool {
+        self.condition.is_ready() || self.serves_early
     }
 
     /// Makes an instance as bad as the worst of its companions, so that a deploy waits for them too.
@@ -70,6 +84,7 @@ impl<'a> Member<'a> {
             let name = template.name.with_instance(self.unit.name.number().unwrap_or_default());
             let unit = cluster.job(name.as_str()).and_then(|job| job.unit.as_ref());
             let companion = unit.map(|unit| Self::on(cluster, unit, self.machine));
+            self.serves_early &= companion.is_some_and(|companion| companion.is_up());
             if let Some(waiting) = companion.filter(|companion| companion.is_waiting)
                 && self.condition <= Condition::Starting
             {
@@ -116,12 +131,16 @@ pub struct Survey<'a> {
     pub kept: Vec<Member<'a>>,
     /// Instances that should go, the first to go last.
     pub surplus: Vec<Member<'a>>,
+    /// Instances on silent machines. They count as missing, and stay until they are replaced.
+    pub silent: Vec<Member<'a>>,
     /// Template of each instance that is missing.
     pub missing: Vec<&'a Arc<Unit>>,
     /// Number of instances that should serve clients.
     pub serving: usize,
-    /// `true` while a removed instance is still on its machine.
-    pub is_stopping: bool,
+    /// Machine of each removed instance that is still there.
+    pub stopping: Vec<&'a str>,
+    /// `true` if it does no harm that more instances run than it should have.
+    pub may_overlap: bool,
 }
 
 impl<'a> Survey<'a> {
@@ -135,6 +154,13 @@ impl<'a> Survey<'a> {
         {
             member.include(cluster, &followers);
         }
+
+        let units = surplus.iter().map(|member| member.unit).chain(followers);
+        let may_overlap =
+            units.chain(service.next()).chain(service.stable()).all(|it| it.may_overlap());
+        let is_gone = |machine: &str| may_overlap && cluster.is_silent(machine);
+        let silent = surplus.extract_if(.., |member| is_gone(member.machine)).collect();
+
         surplus.sort_by_key(|member| (member.condition, member.unit.name.number()));
         let (mut kept, mut missing) = (Vec::new(), Vec::new());
         let (serving, next, stable) = counts(service);
@@ -152,20 +178,24 @@ impl<'a> Survey<'a> {
         let crowds = by_machine(kept.iter().chain(&surplus));
         surplus.sort_by_key(|member| {
             let number = std::cmp::Reverse(member.unit.name.number());
-            (member.condition, member.is_leaving, crowds[member.machine], number)
+            (member.condition, !member.is_up(), member.is_leaving, crowds[member.machine], number)
         });
         let prefix = format!("{}@", service.name.prefix());
-        let mut states =
+        let states =
             cluster.states().starting_at(&prefix).take_while(|(name, _)| name.starts_with(&prefix));
-        let is_stopping = states.any(|(name, state)| {
-            cluster.job(name).is_none() && cluster.machines().contains_key(&state.machine_state.id)
-        });
-        Self { kept, surplus, missing, serving, is_stopping }
+        let removed = states.filter(|(name, _)| cluster.job(name).is_none());
+        let machines = removed.map(|(_, state)| &*state.machine_state.id);
+        let stopping = machines.filter(|id| cluster.machines().contains_key(*id) && !is_gone(id));
+        Self { kept, surplus, silent, missing, serving, stopping: stopping.collect(), may_overlap }
+    }
+
+    pub fn is_stopping(&self) -> bool {
+        !self.stopping.is_empty()
     }
 
     /// Returns all instances.
     pub fn members(&self) -> impl Iterator<Item = &Member<'a>> {
-        self.kept.iter().chain(&self.surplus)
+        self.kept.iter().chain(&self.surplus).chain(&self.silent)
     }
 
     /// Returns the number of instances that have no counterpart among the wanted ones.
@@ -175,7 +205,10 @@ impl<'a> Survey<'a> {
 
     /// Returns `true` if no instance is missing, and none has to go.
     pub fn is_complete(&self) -> bool {
-        self.missing.is_empty() && self.surplus.is_empty() && !self.is_stopping
+        self.missing.is_empty()
+            && self.surplus.is_empty()
+            && self.silent.is_empty()
+            && !self.is_stopping()
     }
 
     /// Returns `true` while an instance starts or stops, or waits for its removal. One that its agent holds back
@@ -183,7 +216,7 @@ impl<'a> Survey<'a> {
     pub fn is_busy(&self) -> bool {
         let starts =
             |member: &Member<'_>| member.condition == Condition::Starting && !member.is_waiting;
-        self.is_stopping || self.excess() > 0 || self.kept.iter().any(starts)
+        self.is_stopping() || self.excess() > 0 || self.kept.iter().any(starts)
     }
 }
 

@@ -31,6 +31,7 @@ use rpc::keys::{Delete, Expect, Keys as _, Read, Write, leaves};
 use store::memory_keys::MemoryKeys;
 
 mod api;
+mod batches;
 mod busy;
 mod commands;
 mod copies;
@@ -39,6 +40,7 @@ mod delegated;
 mod digests;
 mod endings;
 mod events;
+mod failovers;
 mod feeds;
 mod fences;
 mod histories;

@@ -15,15 +15,25 @@ use fleet_api::wire::service::Check;
 pub(super) struct Checks {
     broken: Mutex<BTreeSet<String>>,
     docker_hangs: Mutex<bool>,
+    /// Address of a machine that answers no probe.
+    silent: Mutex<Option<&'static str>>,
 }
 
 impl Checks {
+    pub(super) fn set_silent(&self, address: Option<&'static str>) {
+        *self.silent.lock() = address;
+    }
+
     pub(super) fn set_broken(&self, units: &[&str]) {
         *self.broken.lock() = units.iter().map(|&unit| unit.to_owned()).collect();
     }
 }
 
 impl Checker for Checks {
+    fn reaches<'a>(&'a self, address: &'a str) -> BoxFuture<'a, bool> {
+        Box::pin(std::future::ready(*self.silent.lock() != Some(address)))
+    }
+
     fn container<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Result<Container, String>> {
         if *self.docker_hangs.lock() {
             return Box::pin(std::future::pending());

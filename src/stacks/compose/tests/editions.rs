@@ -83,8 +83,12 @@ fn every_key_keeps_its_units() {
 #[test]
 fn unchanged_stack_of_0_2_0_keeps_its_units() {
     let stack = stack_of(after_0_2_0(), &EVERY_KEY);
-    // Only the route with a login gets its guard.
-    assert_units(&stack, &format!("{OF_0_2_0}HTTPS=auto\n"));
+    // Only the route with a login gets its guard, and with that restart its pace.
+    let (others, web) = OF_0_2_0.rsplit_once("X-Stack=every\n").unwrap();
+    assert_units(
+        &stack,
+        &format!("{others}X-Stack=every\nX-UpdateParallelism=1\n{web}HTTPS=auto\n"),
+    );
     has_all(&said(&stack), &["services.seed: its deployed unit stays", "an exit with 0 ends it"]);
 }
 
@@ -98,6 +102,23 @@ fn only_a_change_that_restarts_brings_the_present_edition() {
     };
     has_all(&seed_with("scale: 3"), &["Restart=always\n", "Instances=3\n"]);
     has_all(&seed_with("labels: [a=b]"), &["Restart=on-failure\n"]);
+}
+
+#[test]
+fn pace_of_updates_comes_with_the_next_change() {
+    let paced = |more| {
+        format!("deploy: {{update_config: {{parallelism: 2, delay: 1m30s, monitor: 5s}}}}, {more}")
+    };
+    let deployed = one(Request::default(), "");
+    assert_eq!(texts(&one(after(&deployed), &paced(""))), texts(&deployed));
+
+    let changed = one(after(&deployed), &paced("labels: [a=b]"));
+    has_all(
+        &texts(&changed)[0],
+        &["X-UpdateParallelism=2\n", "Delay=90000ms\n", "Monitor=5000ms\n"],
+    );
+    assert_eq!(said(&changed), "");
+    assert_eq!(texts(&one(after(&changed), "labels: [a=b]")), texts(&changed));
 }
 
 #[test]
