@@ -1,6 +1,7 @@
 //! Machines with the product's `fleetd` and a simulated systemd.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +22,8 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+
+use turmoil::net::UdpSocket;
 
 use crate::net::TurmoilNet;
 
@@ -44,6 +47,9 @@ pub const UNITS: [UnitWith; 7] = [
     (GLOBAL, "Global", "true"),
 ];
 const GLOBAL: &str = "global.service";
+
+/// Port at which a machine answers probes.
+const ECHO_PORT: u16 = 9;
 
 /// Number of instances of the service.
 pub const INSTANCES: usize = 2;
@@ -76,16 +82,35 @@ impl Checker for Checks {
         let is_bad = matches!(check, Check::Exec(line) if line.starts_with("bad"));
         Box::pin(async move { if is_bad { Err("503".to_owned()) } else { Ok(()) } })
     }
+
+    /// Probes by datagrams, since a simulated connection needs no way back.
+    fn reaches<'a>(&'a self, number: &'a str) -> BoxFuture<'a, bool> {
+        let probe = async {
+            let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?;
+            socket.send_to(&[0], (crate::run::ip(number.parse()?), ECHO_PORT)).await?;
+            turmoil::Result::Ok(socket.recv_from(&mut [0]).await?)
+        };
+        Box::pin(probe.map(|answer| answer.is_ok()))
+    }
+}
+
+async fn answer_probes() -> std::io::Result<()> {
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, ECHO_PORT)).await?;
+    loop {
+        let (_, prober) = socket.recv_from(&mut [0]).await?;
+        socket.send_to(&[0], prober).await?;
+    }
 }
 
 impl Fleet {
     /// Runs a machine from its boot to its crash. It submits the units, and gets them started.
-    pub async fn boot(&self, number: u64, servers: &str, units: &[UnitWith]) -> turmoil::Result {
+    pub async fn boot(&self, number: u64, settings: &str, units: &[UnitWith]) -> turmoil::Result {
         let (folder, tasks) = (tempfile::tempdir()?, Tasks::default());
         let settings = format!(
-            "etcd_servers={servers}\nagent_ttl={TTL_MS}ms\nunits_directory={}",
+            "{settings}\nagent_ttl={TTL_MS}ms\nunits_directory={}",
             folder.path().display()
         );
+        tasks.spawn_until_stopped("echo", answer_probes().map(drop));
         let systemd = MemorySystemd::below(&tasks, folder.path());
         systemd.set_job_time(Duration::from_millis(200));
         let (keys, name) = (connect_through(Arc::new(TurmoilNet)), number.to_string());
@@ -143,12 +168,13 @@ impl Fleet {
         let text = format!(
             "[X-Service]\nInstances={INSTANCES}\nPort=80\nHealthyAfter=1s\nHealthyWithin=3s\nHealthCheck=exec:{check}"
         );
-        let options = UnitFile::parse(&text).unwrap_or_default().options().to_vec();
-        self.requests.lock().push_back((
-            "PUT",
-            "services/shop@.service",
-            json!({"options": options, "hold": hold}),
-        ));
+        self.deploy_file("services/shop@.service", &text, hold);
+    }
+
+    /// Asks for a deploy of any service, by its path in the API.
+    pub fn deploy_file(&self, path: &'static str, text: &str, hold: &Value) {
+        let options = UnitFile::parse(text).unwrap_or_default().options().to_vec();
+        self.requests.lock().push_back(("PUT", path, json!({"options": options, "hold": hold})));
     }
 
     /// Asks to complete the deploy.
@@ -222,16 +248,19 @@ impl Fleet {
 
     /// Does the work of the fences, at the last moment that they may take.
     pub fn enforce_fences(&self, now: Duration) {
-        let (Ok(unit), Ok(name)) = (UnitName::parse(FENCED.0), fence::name(FENCED.0)) else {
-            return;
-        };
-        for number in self.places(None).remove(FENCED.0).unwrap_or_default() {
-            let deadline =
-                fence::deadline(&fence::deadline_file(&self.run_folders.lock()[&number], FENCED.0));
-            if deadline.is_some_and(|deadline| now >= deadline + fence::KILL_DELAY) {
-                let systemd = &self.machines.lock()[&number].0;
-                systemd.set_state(&name, "failed", "failed");
-                systemd.set_state(&unit, "inactive", "dead");
+        for (text, numbers) in self.places(None) {
+            let (Ok(unit), Ok(name)) = (UnitName::parse(&text), fence::name(&text)) else {
+                continue;
+            };
+            for number in numbers {
+                let file = fence::deadline_file(&self.run_folders.lock()[&number], &text);
+                if fence::deadline(&file)
+                    .is_some_and(|deadline| now >= deadline + fence::KILL_DELAY)
+                {
+                    let systemd = &self.machines.lock()[&number].0;
+                    systemd.set_state(&name, "failed", "failed");
+                    systemd.set_state(&unit, "inactive", "dead");
+                }
             }
         }
     }

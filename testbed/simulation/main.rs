@@ -10,6 +10,7 @@ use testbed::seeds::range;
 /// Simulate a cluster of the store from seeds, and report violated guarantees
 #[derive(Debug, Parser)]
 #[command(bin_name = "cargo xtask sim")]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 struct Arguments {
     /// Run one seed, and print its events
     #[arg(long, conflicts_with = "seeds")]
@@ -26,19 +27,23 @@ struct Arguments {
     /// Run machines with a fenced unit instead of the clients
     #[arg(long, conflicts_with = "fleet")]
     fence: bool,
+    /// Run machines that probe each other, and pause, crash or lose links
+    #[arg(long, conflicts_with_all = ["fleet", "fence"])]
+    failover: bool,
     /// Run members that heal, on machines that are wiped, moved and lost
-    #[arg(long, conflicts_with_all = ["fleet", "fence", "break"])]
+    #[arg(long, conflicts_with_all = ["fleet", "fence", "failover", "break"])]
     healing: bool,
 }
 
 fn main() -> ExitCode {
-    let Arguments { seed, seeds, r#break, fleet, fence, healing } = Arguments::parse();
+    let Arguments { seed, seeds, r#break, fleet, fence, failover, healing } = Arguments::parse();
     if healing {
         return heal(seed.map_or(seeds, |seed| seed..seed + 1));
     }
     let setup = match (fleet, fence) {
         (true, _) => Setup::with_fleet,
         (_, true) => Setup::with_fence,
+        _ if failover => Setup::with_failover,
         _ => Setup::new,
     };
     simulate(setup, seed, seeds, r#break.as_deref())

@@ -1,20 +1,28 @@
 //! A cluster of `corebox cluster new` on container nodes with Docker, a registry, and the operator who deploys to it.
 
+use std::net::SocketAddrV4;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
 use std::time::Duration;
 
 use crate::cluster::{Cluster, Kind};
-use crate::error::LabError;
+use crate::error::{LabError, chain};
 use crate::net::Net;
 use crate::nodes::Node;
 use crate::operator::{Operator, with_agent};
 use crate::process::Lifetime;
 use crate::progress::say;
-use crate::registry;
+use crate::{http, registry};
 
 /// Timeout for a boot, and for a state that comes by itself.
 pub const BOOT: Duration = Duration::from_mins(3);
 /// Timeout for a script, which may copy gigabytes.
 const SCRIPT: Duration = Duration::from_mins(20);
+/// Port of the balancers in a cluster without ACME.
+const BALANCER_PORT: u16 = 8181;
+/// Timeout for a visitor's request, and the pause after it.
+const REQUEST: Duration = Duration::from_secs(10);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
 pub struct Hosting {
@@ -88,6 +96,32 @@ impl Hosting {
     /// Repeats a script until it succeeds.
     pub fn until(&self, script: &str) -> Result<String, LabError> {
         self.operator.until(&with_agent(script), BOOT)
+    }
+
+    /// Does some work while a visitor asks the balancers of some machines in turn for the site `lab`. Also returns the
+    /// requests that have failed.
+    pub fn visited<T>(&self, machines: &[u8], work: impl FnOnce() -> T) -> (T, Vec<String>) {
+        let (net, is_over) = (Net::existing(self.cluster.lab().id()), AtomicBool::new(false));
+        let visit = |number: &u8| {
+            thread::sleep(REQUEST_INTERVAL);
+            match http::get(
+                &net,
+                SocketAddrV4::new(Net::address(*number), BALANCER_PORT),
+                "/",
+                REQUEST,
+            ) {
+                Ok(answer) => (answer.status != 200).then(|| chain(&answer.unexpected())),
+                Err(error) => Some(chain(&error)),
+            }
+        };
+        let turns = machines.iter().cycle().take_while(|_| !is_over.load(Ordering::Relaxed));
+
+        thread::scope(|threads| {
+            let visitor = threads.spawn(|| turns.filter_map(visit).collect());
+            let result = work();
+            is_over.store(true, Ordering::Relaxed);
+            (result, visitor.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+        })
     }
 
     /// Runs a script as root of a machine.

@@ -5,6 +5,7 @@
 //! reach the same state.
 
 mod deploys;
+mod failovers;
 mod faults;
 mod fences;
 mod losses;
@@ -93,8 +94,7 @@ pub struct Setup {
     pub users: u64,
     /// Number of machines with fleet. They replace the other clients, too.
     pub machines: u64,
-    /// `true` if those machines have a fenced unit, and no other.
-    pub has_fence: bool,
+    pub scenario: Scenario,
     /// Delay of every message, in milliseconds; `None` for random ones.
     pub latency_ms: Option<u64>,
     /// `true` to keep the lines of the trace besides their hash.
@@ -116,7 +116,7 @@ impl Setup {
             restarts,
             users,
             machines,
-            has_fence: false,
+            scenario: Scenario::Outages,
             latency_ms: None,
             keep_lines,
         }
@@ -129,8 +129,24 @@ impl Setup {
 
     /// Returns the parameters for a seed with a fenced unit.
     pub fn with_fence(seed: u64) -> Self {
-        Self { machines: 3, has_fence: true, fault_ms: 3_000, ..Self::with_fleet(seed) }
+        Self { machines: 3, scenario: Scenario::Fence, fault_ms: 3_000, ..Self::with_fleet(seed) }
     }
+
+    /// Returns the parameters for a seed with machines that probe each other.
+    pub fn with_failover(seed: u64) -> Self {
+        Self { machines: 4, scenario: Scenario::Failover, ..Self::with_fence(seed) }
+    }
+}
+
+/// Units and faults of the machines with fleet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scenario {
+    /// Plain units through outages, and then deploys.
+    Outages,
+    /// One fenced unit.
+    Fence,
+    /// Services whose machines go silent.
+    Failover,
 }
 
 /// Result of a run.
@@ -670,10 +686,11 @@ impl Simulation {
         self.repair();
         self.connect_daemons()?;
         self.finish_restarts()?;
-        if self.setup.has_fence {
-            self.run_fences()?;
-        } else if self.setup.machines > 0 {
-            self.run_outages()?;
+        match self.setup.scenario {
+            _ if self.setup.machines == 0 => {}
+            Scenario::Outages => self.run_outages()?,
+            Scenario::Fence => self.run_fences()?,
+            Scenario::Failover => self.run_failovers()?,
         }
         self.permissions.stop.cancel();
         self.probe()?;

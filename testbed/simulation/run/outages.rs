@@ -6,7 +6,7 @@
 use std::ops::Range;
 
 use crate::fleet::{FENCED, TTL_MS, UNITS};
-use crate::run::{FIRST_DAEMON, Simulation, ip};
+use crate::run::{FIRST_DAEMON, Scenario, Simulation, ip};
 
 /// Number of faults in a run.
 const OUTAGES: u64 = 5;
@@ -23,10 +23,15 @@ impl Simulation {
             let mut urls: Vec<_> = self.client(number).urls.into_values().collect();
             urls.rotate_left(usize::try_from(number % self.members).unwrap_or_default());
             let fleet = self.fleet.clone();
-            let units: &[_] = if self.setup.has_fence { &[FENCED] } else { &UNITS };
+            let (units, failover): (&[_], _) = match self.setup.scenario {
+                Scenario::Outages => (&UNITS, "off"),
+                Scenario::Fence => (&[FENCED], "off"),
+                Scenario::Failover => (&[], "6s"),
+            };
+            let settings = format!("etcd_servers={}\nfailover_after={failover}", urls.join(","));
             self.sim.host(ip(number), move || {
-                let (fleet, servers) = (fleet.clone(), urls.join(","));
-                async move { fleet.boot(number, &servers, units).await }
+                let (fleet, settings) = (fleet.clone(), settings.clone());
+                async move { fleet.boot(number, &settings, units).await }
             });
         }
     }
