@@ -10,6 +10,7 @@ mod faults;
 mod figures;
 mod flannel;
 mod fleet;
+mod idle;
 mod ignition;
 mod isolation;
 mod kubernetes;
@@ -17,6 +18,7 @@ mod leaders;
 mod omahad;
 mod rkt;
 mod security;
+mod swarm;
 mod update;
 mod vulcand;
 
@@ -48,6 +50,8 @@ enum Benchmark {
     Daily(daily::Options),
     /// Backups, restores and moves, compared with `cp`, restic and an export; failovers of Patroni
     Data(data::Options),
+    /// CPU time of an idle cluster, with many stacks and with many workers
+    Idle(idle::Options),
     /// Many files and a large download by Ignition, and a first boot
     Ignition,
     /// Speed of the network and time of a start, with and without the isolation of a stack
@@ -70,6 +74,8 @@ enum Benchmark {
     Omahad(omahad::Options),
     /// Cost of TLS, users and snapshots, compared with etcd
     Security(security::Options),
+    /// Rolling updates, starts, checks and failovers, compared with Docker Swarm
+    Swarm(swarm::Options),
     /// Size and speed of an update, compared with `zstd -19` and `dd`
     Update(update::Options),
     /// Speed and memory of the load balancer, compared with nginx and `HAProxy`
@@ -96,6 +102,7 @@ fn run(benchmark: &Benchmark) -> Result<(), LabError> {
         Benchmark::Confd(options) => confd::run(options),
         Benchmark::Daily(options) => daily::run(options),
         Benchmark::Data(options) => data::run(options),
+        Benchmark::Idle(options) => idle::run(options),
         Benchmark::Ignition => ignition::run(),
         Benchmark::Isolation => isolation::run(),
         Benchmark::Rkt => rkt::run(),
@@ -107,6 +114,7 @@ fn run(benchmark: &Benchmark) -> Result<(), LabError> {
         Benchmark::Leaders(options) => leaders::run(options),
         Benchmark::Omahad(options) => omahad::run(options),
         Benchmark::Security(options) => security::run(options),
+        Benchmark::Swarm(options) => swarm::run(options),
         Benchmark::Update(options) => update::run(options),
         Benchmark::Vulcand(options) => vulcand::run(options),
         Benchmark::Limit { address } => etcd::limit::serve(*address),

@@ -188,12 +188,14 @@ failure says with which words here it is told again.",
   cargo xtask bench faults [OPTIONS]   what those who put notice of clients that do wrong
   cargo xtask bench flannel [OPTIONS]  speed of the container network, and of its repairs
   cargo xtask bench fleet [OPTIONS]    time to start, list and move units; a thousand machines
+  cargo xtask bench idle [OPTIONS]     CPU time of an idle cluster, with many stacks and many workers
   cargo xtask bench ignition           many files, a large download and a first boot by Ignition
   cargo xtask bench rkt                starts, pulls and memory of rkt, compared with podman
   cargo xtask bench kubernetes         time of a real apiserver in the store, beside etcd
   cargo xtask bench leaders [OPTIONS]  how long nobody can write when a leader is killed or moved
   cargo xtask bench omahad [OPTIONS]   update checks a second, and memory for many machines
   cargo xtask bench security [OPTIONS] what TLS, users and snapshots cost
+  cargo xtask bench swarm [OPTIONS]    rolling updates, starts, checks and failovers, beside Docker Swarm
   cargo xtask bench update [OPTIONS]   size and speed of an update, beside zstd and dd
   cargo xtask bench vulcand [ROW…]     speed and memory of the balancer, beside nginx and HAProxy
 
@@ -223,6 +225,9 @@ Of `flannel`:
   --rounds N         how many times; figures are medians [default: 3]
   --seconds N        how long each stream lasts [default: 2]
 
+Of `idle`:
+  --rows NAME…       only these rows: stacks workers
+
 Of `leaders`:
   --rows NAME…       only these rows: killed killed-load frozen moved away
   --times N          how many leaders are killed, and how many are moved [default: 20]
@@ -233,6 +238,10 @@ Of `security`:
   --rounds N         how many times; figures are medians [default: 5]
   --seconds N        how long each load lasts [default: 3]
   --mebibytes N      how much a snapshot has [default: 1024]
+
+Of `swarm`:
+  --rows NAME…       only these rows: update-6 update-30 start-30 start-12 limit checks power-cut
+  --rounds N         how many times; figures are medians [default: 3]
 
 All measure the released program. All of `etcd` takes a quarter of an hour, on a computer that
 does nothing else. The newest etcd of Debian is fetched once and unpacked into target/peers;
