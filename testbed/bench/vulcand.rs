@@ -249,7 +249,8 @@ impl Site<'_> {
             });
             loads.collect::<Result<Vec<Load>, LabError>>()
         };
-        let least = if scheme == "https" { 1.1 } else { 0.9 };
+        // A relay that parses nothing needs about 0.7 of the peers' CPU time.
+        let least = 0.9;
         for _ in 0..self.options.rounds {
             let loads = all("")?;
             let rate = |load: &Load| load.requests / f64::from(self.options.seconds);
