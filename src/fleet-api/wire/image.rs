@@ -15,7 +15,7 @@ use base::docker::image_name::repository_of;
 use base::docker::run_line::is_plain;
 
 /// Start of the line by which a unit pulls its tag at each start.
-const PULL: &str = "-/usr/bin/docker pull ";
+pub const PULL: &str = "-/usr/bin/docker pull ";
 const DIGEST_START: &str = "@sha256:";
 const DIGEST_DIGITS: usize = 64;
 

@@ -12,6 +12,9 @@ pub const STOP_FIRST_KEY: &str = "X-StopFirst";
 /// Name of an instance's container, and of its directory below `/run`.
 pub const CONTAINER: &str = "%p-%i";
 
+/// Command before and after each run of a container, which must not outlive its unit.
+pub const REMOVAL: &str = "-/usr/bin/docker rm -f %p-%i";
+
 /// Directory below `/run` that has one with the secrets of each unit.
 pub const SECRETS_FOLDER: &str = "fleet/secrets";
 

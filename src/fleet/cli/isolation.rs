@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches};
+use http::Method;
 use tokio::time::{Instant, sleep};
 
 use crate::daemon::agent::drop_ins::bridge_file;
@@ -14,13 +15,17 @@ use crate::daemon::isolation::keeper::{self, Keeper};
 use crate::daemon::isolation::policy::{Claim, Policy};
 use base::cli::output::Output;
 use base::cli::{daemon, runtime};
+use base::docker::Docker;
 use base::durable_file::{self, Attributes, WriteError};
 use base::exit::{Exit, chain};
 use base::host::Linux;
+use base::http::client::Request;
 use base::net::{Net as _, TokioNet};
 use fleet_api::wire::isolation::VARIABLE;
 
 const RUN: &str = "/run";
+/// Timeout for the removal of a container, which may have many files.
+const REMOVAL_TIMEOUT: Duration = Duration::from_mins(5);
 /// Time in which a claim is usually written. A longer wait is explained, and looks less often.
 const USUAL_WAIT: Duration = Duration::from_secs(2);
 const SHORT_INTERVAL: Duration = Duration::from_millis(5);
@@ -38,9 +43,13 @@ enum JoinError {
     Write(#[from] WriteError),
 }
 
-pub(super) fn arguments() -> [Arg; 2] {
+pub(super) fn arguments() -> [Arg; 3] {
     let hidden = |name| Arg::new(name).long(name).hide(true);
-    [hidden("keep-rules").action(ArgAction::SetTrue), hidden("join-network")]
+    [
+        hidden("keep-rules").action(ArgAction::SetTrue),
+        hidden("join-network"),
+        hidden("remove-container"),
+    ]
 }
 
 /// Runs one of the commands. Returns `None` if there is none.
@@ -53,7 +62,8 @@ pub(super) fn run(matches: &ArgMatches) -> Option<Exit> {
     }
 
     let unit = matches.get_one::<String>("join-network")?;
-    let Err(error) = runtime::on_this_thread(join(unit)) else { return Some(Exit::Ok) };
+    let container = matches.get_one::<String>("remove-container");
+    let Err(error) = runtime::on_this_thread(join(unit, container)) else { return Some(Exit::Ok) };
     Output::of_process().complain(format_args!("Not starting: {}", chain(&error)));
     Some(Exit::Failure)
 }
@@ -67,8 +77,14 @@ async fn keep() -> io::Error {
     }
 }
 
-/// Prepares the start of a unit's container, and tells the unit its bridge.
-async fn join(unit: &str) -> Result<(), JoinError> {
+/// Prepares the start of a unit's container, and tells the unit its bridge. An earlier `container` is removed first.
+async fn join(unit: &str, container: Option<&String>) -> Result<(), JoinError> {
+    if let Some(name) = container {
+        // There is seldom one. If it stays, `docker run` names it.
+        let removal = Request::new(Method::DELETE, format!("/containers/{name}?force=1"));
+        Docker::local(REMOVAL_TIMEOUT).call(removal).await.ok();
+    }
+
     let (run, net) = (Path::new(RUN), TokioNet::default());
     let (claim, mtu) = wait_for_claim(run, unit).await.map_err(JoinError::Policy)?;
 

@@ -21,7 +21,7 @@ use base::route::Route;
 use fleet_api::wire::guards::{Circumstances, guarded};
 use fleet_api::wire::isolation::Membership;
 use fleet_api::wire::service::SECTION;
-use fleet_api::wire::stack::{CONTAINER, STACK_KEY, STOP_FIRST_KEY};
+use fleet_api::wire::stack::{CONTAINER, REMOVAL, STACK_KEY, STOP_FIRST_KEY};
 use fleet_api::wire::unit_file::{FLEET_SECTION, UNIT_FILE_BYTES_MAX, UnitFileError};
 use fleet_api::wire::words::{line, word};
 use fleet_api::wire::{ServiceOptions, UnitFile, UnitName, UnitOption, login};
@@ -346,8 +346,7 @@ impl Draft {
             add("RuntimeDirectory", CONTAINER);
             add("RuntimeDirectoryMode", "0700");
         }
-        let remove = format!("-{DOCKER} rm -f {CONTAINER}");
-        add("ExecStartPre", &remove);
+        add("ExecStartPre", REMOVAL);
         if self.may_pull_again()
             && (self.pull_policy == "always" || context.stamp(&self.key).is_some())
         {
@@ -364,8 +363,8 @@ impl Draft {
             add("ExecStop", &format!("-{DOCKER} stop -t {seconds} {CONTAINER}"));
             add("TimeoutStopSec", &format!("{}s", seconds + 80));
         }
-        // The container is no child of the unit, and must not outlive it.
-        add("ExecStopPost", &remove);
+        // The container is no child of the unit.
+        add("ExecStopPost", REMOVAL);
         for command in &self.afterwards {
             add("ExecStopPost", command);
         }

@@ -17,6 +17,7 @@ use base::disk::{Files, remove_if_present};
 use base::durable_file::{self, Attributes, WriteError};
 use fleet_api::data::folder::DataFolder;
 use fleet_api::wire::image;
+use fleet_api::wire::stack::{CONTAINER, REMOVAL};
 use fleet_api::wire::words::word;
 
 const IMAGE: &str = "10-fleet-image.conf";
@@ -44,11 +45,10 @@ impl DropIns {
     /// Writes the drop-ins of a unit. Returns `true` if systemd has to read them again.
     pub fn declare(&self, unit: &Unit, reference: Option<&str>) -> Result<bool, WriteError> {
         let image = reference.and_then(|reference| image::drop_in(&unit.file, reference));
+        let network = self.network(unit, image.as_ref().map(|_| image::PULL));
         let mut has_changed = false;
 
-        for (name, text) in
-            [(IMAGE, image), (NETWORK, self.network(unit)), (DATA, self.data_check(unit))]
-        {
+        for (name, text) in [(IMAGE, image), (NETWORK, network), (DATA, self.data_check(unit))] {
             let path = self.folder(unit.name.as_str()).join(name);
             if std::fs::read_to_string(&path).ok() == text {
                 continue;
@@ -68,16 +68,29 @@ impl DropIns {
         format!("{} fleetd", word(&format!("+@{}", self.program.display())))
     }
 
-    /// Without their keeper, anybody could remove the rules. So its stop is that of the unit.
-    fn network(&self, unit: &Unit) -> Option<String> {
-        let (fleetd, file) = (self.as_root(), bridge_file(&self.run, "%n"));
-        unit.is_isolated().then(|| {
-            format!(
-                "[Unit]\nPartOf={KEEPER}\nAfter={KEEPER}\n\n\
-                 [Service]\nEnvironmentFile=-{}\nExecStartPre={fleetd} --join-network %n\n",
-                file.display()
-            )
-        })
+    /// Without their keeper, anybody could remove the rules. So its stop is that of the unit. Commands that begin with
+    /// `dropped` stay out.
+    fn network(&self, unit: &Unit, dropped: Option<&str>) -> Option<String> {
+        if !unit.is_isolated() {
+            return None;
+        }
+
+        // The join also removes the last container, which saves a run of Docker's client.
+        let join = format!("{} --join-network %n", self.as_root());
+        let mut own = unit.file.values("Service", "ExecStartPre");
+        let mut commands = vec![join.clone()];
+        if own.next() == Some(REMOVAL) {
+            commands = vec![String::new(), format!("{join} --remove-container {CONTAINER}")];
+            let kept =
+                own.filter(|command| dropped.is_none_or(|start| !command.starts_with(start)));
+            commands.extend(kept.map(str::to_owned));
+        }
+
+        Some(format!(
+            "[Unit]\nPartOf={KEEPER}\nAfter={KEEPER}\n\n[Service]\nEnvironmentFile=-{}\nExecStartPre={}\n",
+            bridge_file(&self.run, "%n").display(),
+            commands.join("\nExecStartPre=")
+        ))
     }
 
     fn data_check(&self, unit: &Unit) -> Option<String> {
@@ -126,4 +139,39 @@ impl DropIns {
 /// Returns the file below `/run` that tells an isolated unit its bridge.
 pub fn bridge_file(run: &Path, unit: &str) -> PathBuf {
     run.join("fleet/bridges").join(unit)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use fleet_api::wire::UnitFile;
+
+    /// Returns the `ExecStartPre=` of the drop-in for an isolated unit with these.
+    fn commands(own: &[&str], dropped: Option<&str>) -> Vec<String> {
+        let text = format!(
+            "[Service]\nExecStartPre={}\nExecStart=docker run --network fl-${{FLEET_BRIDGE}} a\n[X-Service]\nNetworks=a",
+            own.join("\nExecStartPre=")
+        );
+        let unit =
+            Unit::new("a@1.service".parse().unwrap(), Arc::new(UnitFile::parse(&text).unwrap()));
+        let drop_ins = DropIns { run: "/run".into(), program: "/fleetd".into() };
+
+        let text = drop_ins.network(&unit, dropped).unwrap();
+        text.lines()
+            .filter_map(|line| line.strip_prefix("ExecStartPre="))
+            .map(str::to_owned)
+            .collect()
+    }
+
+    #[test]
+    fn join_takes_the_place_of_the_removal_and_keeps_the_other_commands() {
+        let (join, pull) = ("+@/fleetd fleetd --join-network %n", "-/usr/bin/docker pull a");
+        let removing = format!("{join} --remove-container %p-%i");
+
+        assert_eq!(commands(&[REMOVAL, pull, "/b"], None), ["", &removing, pull, "/b"]);
+        assert_eq!(commands(&[REMOVAL, pull, "/b"], Some(image::PULL)), ["", &removing, "/b"]);
+        assert_eq!(commands(&["/b", REMOVAL], None), [join]);
+    }
 }
