@@ -110,19 +110,19 @@ pub(super) fn run(options: &Options) -> Result<(), LabError> {
     })
 }
 
-/// Measures both contenders, and adds their figures and the ratio.
+/// Measures both contenders, and adds their figures and the ratio. Returns Swarm's figure.
 fn compare(
     figures: &mut Figures,
     (name, unit, bar): (&str, &'static str, f64),
     mut measure: impl FnMut(Contender) -> Result<f64, LabError>,
-) -> Result<(), LabError> {
+) -> Result<f64, LabError> {
     let (ours, swarm) = (measure(Contender::Ours)?, measure(Contender::Swarm)?);
     say(&format!("  {name}: {ours:.2} {unit}; Swarm {swarm:.2} {unit}"));
 
     figures.add(name, unit, None, ours);
     figures.add(&format!("{name}, Swarm"), unit, None, swarm);
     figures.add(&format!("{name}, ours ÷ Swarm"), "", Some(bar), ours / swarm);
-    Ok(())
+    Ok(swarm)
 }
 
 impl Bench {
@@ -223,19 +223,32 @@ impl Bench {
         };
         self.observe(&NODES, Stack::of(0, 0))?;
 
-        // Swarm's next deploy needs its network gone. Ours must not find its bridges ready.
-        for number in NODES {
-            let script = "while docker network inspect bench_default; do sleep 0.2; done; docker network prune -f";
-            self.0.root(number, script)?;
-        }
-        Ok(())
+        // Swarm's next deploy needs its network gone.
+        self.on_all("while docker network inspect bench_default; do sleep 0.2; done")
     }
 
+    fn on_all(&self, script: &str) -> Result<(), LabError> {
+        NODES.into_iter().try_for_each(|number| self.0.root(number, script).map(drop))
+    }
+
+    /// The bridge of an isolated container stays for the next one. So ours starts twice: without any, and with them.
     fn starts(&self, what: &str, stack: Stack, figures: &mut Figures) -> Result<(), LabError> {
-        compare(figures, (&format!("a first start of {what}"), "s", 1.1), |contender| {
+        let start = |contender| {
             let seconds = self.deploy(contender, stack)?;
             self.destroy(contender).map(|()| seconds)
-        })
+        };
+        let name = format!("a first start of {what}");
+
+        self.on_all("docker network ls -qf name=^fl- | xargs -r docker network rm")?;
+        let without_bridges = start(Contender::Ours)?;
+        let swarm = compare(figures, (&name, "s", 1.1), start)?;
+        figures.add(
+            &format!("{name} on unused machines ÷ Swarm"),
+            "",
+            Some(1.1),
+            without_bridges / swarm,
+        );
+        Ok(())
     }
 
     /// Starts 30 containers by Docker's API alone, all at once, on the default bridge.
@@ -259,8 +272,7 @@ impl Bench {
         self.observe(&NODES, Stack::of(1, 30))?;
         figures.add("30 containers by Docker's API", "s", None, began.elapsed().as_secs_f64());
 
-        let remove = format!("docker ps -qf label={LABEL} | xargs docker rm -f");
-        NODES.into_iter().try_for_each(|number| self.0.root(number, &remove).map(drop))
+        self.on_all(&format!("docker ps -qf label={LABEL} | xargs docker rm -f"))
     }
 
     fn updates(&self, replicas: u32, bar: f64, figures: &mut Figures) -> Result<(), LabError> {
@@ -299,6 +311,7 @@ impl Bench {
             let busy = idle::cores(&self.0, &NODES)?;
             self.destroy(contender).map(|()| (busy - idle) * 100.0)
         })
+        .map(drop)
     }
 
     fn power_cuts(&mut self, victim: u8, figures: &mut Figures) -> Result<(), LabError> {
@@ -319,6 +332,7 @@ impl Bench {
             self.revive(victim)?;
             self.destroy(contender).map(|()| seconds)
         })
+        .map(drop)
     }
 
     /// Boots a node, and waits until it belongs to both clusters again.
