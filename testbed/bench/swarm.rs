@@ -130,22 +130,20 @@ impl Bench {
         let mut hosting = Hosting::empty()?;
         hosting.found("corebox cluster new shop", 3, 0)?;
 
+        let bench = Self(hosting);
+        bench.form_swarm()?;
+        bench.on_all(&format!("docker pull {}", image()))?;
+        NODES.into_iter().try_for_each(|number| bench.connect(number))?;
+        Ok(bench)
+    }
+
+    fn form_swarm(&self) -> Result<(), LabError> {
         let first = Net::address(1);
         let init = format!(
             "docker swarm init --advertise-addr {first} >&2; docker swarm join-token -q manager"
         );
-        let token = hosting.root(1, &init)?;
-        for number in &NODES[1..] {
-            hosting
-                .root(*number, &format!("docker swarm join --token {} {first}", token.trim()))?;
-        }
-
-        let bench = Self(hosting);
-        for number in NODES {
-            bench.0.root(number, &format!("docker pull {}", image()))?;
-            bench.connect(number)?;
-        }
-        Ok(bench)
+        let join = format!("docker swarm join --token {} {first}", self.0.root(1, &init)?.trim());
+        NODES[1..].iter().try_for_each(|number| self.0.root(*number, &join).map(drop))
     }
 
     fn socket(&self, number: u8) -> PathBuf {
@@ -319,6 +317,11 @@ impl Bench {
         let others: Vec<_> = NODES.into_iter().filter(|&number| number != victim).collect();
 
         compare(figures, ("a power cut, until 3 instances run again", "s", 0.5), |contender| {
+            // A manager's Docker starts no container of ours until Swarm has elected a leader.
+            match contender {
+                Contender::Ours => self.on_all("docker swarm leave --force")?,
+                Contender::Swarm => self.form_swarm()?,
+            }
             self.deploy(contender, stack)?;
             if self.versions(&[victim])?.is_empty() {
                 return Err(LabError::Missing(format!("node {victim} has no instance")));
@@ -329,20 +332,22 @@ impl Bench {
             self.observe(&others, stack)?;
             let seconds = began.elapsed().as_secs_f64();
 
-            self.revive(victim)?;
+            self.revive(victim, contender)?;
             self.destroy(contender).map(|()| seconds)
         })
         .map(drop)
     }
 
-    /// Boots a node, and waits until it belongs to both clusters again.
-    fn revive(&mut self, number: u8) -> Result<(), LabError> {
+    /// Boots a node, and waits until it belongs to the cluster again.
+    fn revive(&mut self, number: u8, contender: Contender) -> Result<(), LabError> {
         self.0.cluster.machine_mut(number).power_on()?;
         self.0.cluster.fleet_ready(number, &NODES, BOOT)?;
         self.0.start_docker(number)?;
 
         let is_ready = "[ $(docker node ls | grep -c 'Ready.*\\(Leader\\|Reachable\\)') = 3 ]";
-        wait::until("Swarm's nodes", BOOT, || self.0.root(number, is_ready))?;
+        if contender == Contender::Swarm {
+            wait::until("Swarm's nodes", BOOT, || self.0.root(number, is_ready))?;
+        }
         self.connect(number)
     }
 }
