@@ -31,6 +31,11 @@ use testbed::hardware;
 use testbed::progress::{Steps, print, say};
 use tokio::runtime::Runtime;
 
+/// The C library's allocator returns the buffers of each long answer to the kernel. In a virtual machine, fresh pages
+/// then cost the client more than a server's whole answer.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Run a benchmark
 #[derive(Debug, Parser)]
 #[command(bin_name = "cargo xtask bench")]

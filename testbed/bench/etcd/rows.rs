@@ -170,7 +170,7 @@ pub(super) const ROWS: &[Row] = &[
     },
     Row {
         shown: &[Metric::Rate, Metric::Cpu, Metric::P99],
-        ..row("put-1", "put, 1 client", load(NEW, 1), &[bar(Metric::Median, 0.65, 0.5)])
+        ..row("put-1", "put, 1 client", load(NEW, 1), &[bar(Metric::Median, 0.7, 0.5)])
     },
     Row {
         shown: &[Metric::Rate, Metric::Cpu, Metric::P99],
@@ -242,7 +242,7 @@ pub(super) const ROWS: &[Row] = &[
             "large",
             "put of 4 KiB, 100 clients; then pages of the third of five rounds",
             Work::Large,
-            &[bar(Metric::Rate, 2.2, 3.0), bar(Metric::Page, 0.6, 0.4)],
+            &[bar(Metric::Rate, 2.2, 3.0), bar(Metric::Page, 0.5, 0.25)],
         )
     },
     Row {
