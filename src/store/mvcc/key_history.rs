@@ -62,10 +62,10 @@ impl KeyHistory {
 
     /// Returns the newest version written at or before a revision, which may be a tombstone.
     pub(crate) fn at(&self, revision: i64) -> Option<&Version> {
-        if revision == i64::MAX || self.head.main() <= revision {
+        if revision == i64::MAX || self.head.is_until(revision) {
             return Some(&self.head);
         }
-        let after = self.older.partition_point(|version| version.main() <= revision);
+        let after = self.older.partition_point(|version| version.is_until(revision));
         self.older.get(after.checked_sub(1)?)
     }
 

@@ -124,6 +124,16 @@ impl Version {
         wire::take_varint(&mut rest).map_or(0, u64::cast_signed)
     }
 
+    /// Returns `true` if it was written at or before a revision. Its part can mostly tell, which saves a miss of the
+    /// CPU's caches: large records each have a page of their own.
+    pub(crate) fn is_until(&self, revision: i64) -> bool {
+        match self.part() {
+            Some(part) if part.last() <= revision => true,
+            Some(part) if revision < part.first() => false,
+            Some(_) | None => self.main() <= revision,
+        }
+    }
+
     /// Returns the revision of this write, with its ordinal.
     pub fn revision(&self) -> Revision {
         Revision { main: self.main(), sub: self.sub() }

@@ -13,7 +13,7 @@
 //! Numbers are little-endian. Data is used only after its checksum was verified.
 
 use std::cmp::Ordering;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use crate::mvcc::revision::Revision;
 use crate::mvcc::version::{KeyValue, Version, bytes_of, checked, key_of};
@@ -74,6 +74,8 @@ pub struct PartFile {
     bytes: u64,
     offsets: usize,
     compact_revision: i64,
+    /// Read when it is first needed, since the blocks are checked after the file is opened.
+    first: OnceLock<i64>,
     last: i64,
     /// Checksum over the checksums of the blocks.
     block_checksums: u32,
@@ -123,6 +125,7 @@ impl PartFile {
             bytes,
             offsets,
             compact_revision,
+            first: OnceLock::new(),
             last,
             block_checksums,
             checksum,
@@ -158,6 +161,11 @@ impl PartFile {
     /// Returns the revision of the last compaction whose dropped versions are not in the part.
     pub(super) fn compact_revision(&self) -> i64 {
         self.compact_revision
+    }
+
+    /// Returns the revision of the first version. The part must have been checked, and must have one.
+    pub(crate) fn first(self: &Arc<Self>) -> i64 {
+        *self.first.get_or_init(|| self.version(0).main())
     }
 
     /// Returns the revision of the last version.

@@ -100,6 +100,20 @@ fn merges_limit_the_number_of_parts_and_rewrites() {
 }
 
 #[test]
+fn saved_version_knows_its_side_of_each_revision() {
+    let mut store = Store::default();
+    for number in 0..70 {
+        put(&mut store, number % 7, b"v");
+    }
+    save_all(&mut store, SMALL);
+    assert!(store.saved_parts().parts.len() > 2);
+
+    for version in store.state.keys.iter().flat_map(KeyHistory::versions) {
+        assert!((0..75).all(|at| version.is_until(at) == (version.main() <= at)), "{version:?}");
+    }
+}
+
+#[test]
 fn full_part_is_not_rewritten() {
     let mut store = Store::default();
     for round in 0..30 {
