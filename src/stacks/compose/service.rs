@@ -269,7 +269,7 @@ fn update_config(draft: &mut Draft, config: &Item, notes: &mut Notes) -> Result<
     };
 
     for (key, item) in config.entries()? {
-        match (key, item.text().unwrap_or_default()) {
+        match (key, item.text()?) {
             ("order", "stop-first") => draft.stops_first = true,
             // These are the rule. A service with data or ports stops first all the same.
             ("order", "start-first")

@@ -301,6 +301,8 @@ fn refusal_names_its_line_and_key() {
         ("user: ${U:?name one}", "services.a.user: the variable `U` is required: name one"),
         ("depends_on: [a]", "services.a.depends_on: the services wait in a cycle: a, a"),
         ("depends_on: [x]", "services.a.depends_on: the service `x` does not exist"),
+        ("deploy: {update_config: {parallelism: [1]}}", "parallelism: it must be a text"),
+        ("deploy: {update_config: {delay: 2h}}", "delay: it must be at most `1h`"),
         ("x-service: {Allow: []}", "services.a.x-service.Allow: it has no value"),
         ("volumes: ['/srv/a b:/a']", "the path of data is absolute"),
         (
