@@ -1,5 +1,7 @@
 //! Immutable state of the store at one moment.
 
+use std::ptr;
+
 use crate::mvcc::error::MvccError;
 use crate::mvcc::key_history::KeyHistory;
 use crate::mvcc::key_range::KeyRange;
@@ -120,12 +122,12 @@ impl Snapshot {
             return self.seen(range, at).count();
         }
         let newest = self.newest(range).count;
-        if at == NEWEST {
+        if at == NEWEST || range.is_empty() {
             return newest;
         }
         let since = self.log.partition_point(|event| event.main() <= at);
         if self.log.len() - since > newest {
-            return self.seen(range, at).count();
+            return self.count_each(range, at);
         }
         let mut changed: Vec<&[u8]> = self.log.iter_from(since).map(Version::key).collect();
         changed.retain(|key| range.contains(key));
@@ -135,5 +137,18 @@ impl Snapshot {
         let now = histories().filter(|history| history.is_live()).count();
         let then = histories().filter(|history| history.live_at(at).is_some()).count();
         newest - now + then
+    }
+
+    /// Counts the keys of a range, which is not empty, one by one. It reads no key on its way, since each would miss
+    /// the CPU's caches.
+    fn count_each(&self, range: KeyRange<&[u8]>, at: i64) -> usize {
+        let end = match range {
+            KeyRange::Span { to, .. } => self.keys.iter_from(to).next(),
+            KeyRange::One(_) | KeyRange::From(_) => None,
+        };
+        let is_within = |history: &&KeyHistory| end.is_none_or(|end| !ptr::eq(*history, end));
+
+        let histories = self.keys.iter_from(range.start()).take_while(is_within);
+        histories.filter(|history| history.live_at(at).is_some()).count()
     }
 }

@@ -51,8 +51,13 @@ pub struct Version(Storage);
 #[derive(Debug, Clone)]
 enum Storage {
     Memory(ThinArc<(), u8>),
-    /// Offset of a record in a part.
-    Saved(Arc<PartFile>, u32),
+    Saved {
+        part: Arc<PartFile>,
+        /// Offset of its record.
+        offset: u32,
+        /// Kept here, so that a count of keys need not read their records.
+        is_tombstone: bool,
+    },
 }
 
 /// Compares the content, wherever it is stored.
@@ -75,14 +80,15 @@ impl Version {
 
     /// Refers to the record at an offset of a part, which must have been checked.
     pub(crate) fn saved(part: &Arc<PartFile>, offset: u32) -> Self {
-        Self(Storage::Saved(Arc::clone(part), offset))
+        let is_tombstone = is_tombstone(part.record(offset).1);
+        Self(Storage::Saved { part: Arc::clone(part), offset, is_tombstone })
     }
 
     /// Returns the part that has the version; `None` if it is in memory.
     pub(crate) fn part(&self) -> Option<&Arc<PartFile>> {
         match &self.0 {
             Storage::Memory(_) => None,
-            Storage::Saved(part, _) => Some(part),
+            Storage::Saved { part, .. } => Some(part),
         }
     }
 
@@ -92,7 +98,7 @@ impl Version {
             Storage::Memory(bytes) => {
                 bytes.slice.first_chunk().map_or(0, |bytes| u32::from_le_bytes(*bytes))
             }
-            Storage::Saved(part, offset) => part.record(*offset).0,
+            Storage::Saved { part, offset, .. } => part.record(*offset).0,
         }
     }
 
@@ -100,7 +106,7 @@ impl Version {
     pub fn encoded(&self) -> &[u8] {
         match &self.0 {
             Storage::Memory(bytes) => &bytes.slice[SUB_BYTES..],
-            Storage::Saved(part, offset) => part.record(*offset).1,
+            Storage::Saved { part, offset, .. } => part.record(*offset).1,
         }
     }
 
@@ -110,7 +116,10 @@ impl Version {
 
     /// Returns `true` if this write deleted the key.
     pub fn is_tombstone(&self) -> bool {
-        self.key_and_rest().1.first() == Some(&MOD_REVISION)
+        match self.0 {
+            Storage::Memory(_) => is_tombstone(self.encoded()),
+            Storage::Saved { is_tombstone, .. } => is_tombstone,
+        }
     }
 
     /// Returns the revision of this write.
@@ -180,6 +189,10 @@ impl Version {
 /// Returns the key of an encoded version.
 pub(crate) fn key_of(encoded: &[u8]) -> &[u8] {
     key_and_rest(encoded).0
+}
+
+fn is_tombstone(encoded: &[u8]) -> bool {
+    key_and_rest(encoded).1.first() == Some(&MOD_REVISION)
 }
 
 fn key_and_rest(encoded: &[u8]) -> (&[u8], &[u8]) {

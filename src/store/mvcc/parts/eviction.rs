@@ -53,7 +53,7 @@ impl Store {
         let new = saved.parts.iter().enumerate().rev().filter(wanted);
         let parts: Vec<_> = new.map(|(_, part)| part.clone()).collect();
         // Events before the first of these parts were evicted together with older parts.
-        let first = parts.last().map(|part| Revision { main: part.version(0).main(), sub: 0 });
+        let first = parts.last().map(|part| Revision { main: part.first(), sub: 0 });
         let next = before.iter().map(|eviction| eviction.next).chain(first).min();
         self.eviction = next.map(|next| Eviction { parts, done: 0, next });
         let saved_tombstones =
@@ -161,7 +161,7 @@ impl VersionFinder<'_> {
             let parts = &self.saved.parts;
             // A revision can begin in one part and continue in the next ones.
             let from = parts.partition_point(|part| part.last() < revision.main);
-            let may_have = |part: &&Arc<PartFile>| part.version(0).main() <= revision.main;
+            let may_have = |part: &&Arc<PartFile>| part.first() <= revision.main;
             let mut parts = parts[from..].iter().take_while(may_have);
             parts.find_map(|part| Some((part, part.find(revision)?)))
         })?;
