@@ -15,7 +15,7 @@ use base::docker::image_name::repository_of;
 use base::docker::run_line::is_plain;
 
 /// Start of the line by which a unit pulls its tag at each start.
-pub const PULL: &str = "-/usr/bin/docker pull ";
+const PULL: &str = "-/usr/bin/docker pull ";
 const DIGEST_START: &str = "@sha256:";
 const DIGEST_DIGITS: usize = 64;
 
@@ -71,6 +71,12 @@ pub fn named_in(file: &UnitFile) -> Option<&str> {
     file.run_line().map(|run| run.image)
 }
 
+/// Returns the `ExecStartPre=` of a unit. One that `is_pinned` to a digest does not pull its tag.
+pub fn preparations(file: &UnitFile, is_pinned: bool) -> impl Iterator<Item = &str> {
+    let all = file.values("Service", "ExecStartPre");
+    all.filter(move |command| !(is_pinned && command.starts_with(PULL)))
+}
+
 /// Returns the drop-in that makes a unit run `reference` in place of its tag. `None` if it runs another repository.
 pub fn drop_in(file: &UnitFile, reference: &str) -> Option<String> {
     let run = file.run_line()?;
@@ -82,10 +88,9 @@ pub fn drop_in(file: &UnitFile, reference: &str) -> Option<String> {
     let line = run.with_image(reference);
     let mut lines = vec!["[Service]".to_owned(), "ExecStart=".into(), format!("ExecStart={line}")];
 
-    let preparations = || file.values("Service", "ExecStartPre");
-    if preparations().any(|command| command.starts_with(PULL)) {
-        let others = preparations().filter(|command| !command.starts_with(PULL));
-        lines.extend([""].into_iter().chain(others).map(|value| format!("ExecStartPre={value}")));
+    let kept: Vec<_> = preparations(file, true).collect();
+    if kept.len() < preparations(file, false).count() {
+        lines.extend([""].into_iter().chain(kept).map(|value| format!("ExecStartPre={value}")));
     }
     Some(lines.join("\n") + "\n")
 }

@@ -45,7 +45,7 @@ impl DropIns {
     /// Writes the drop-ins of a unit. Returns `true` if systemd has to read them again.
     pub fn declare(&self, unit: &Unit, reference: Option<&str>) -> Result<bool, WriteError> {
         let image = reference.and_then(|reference| image::drop_in(&unit.file, reference));
-        let network = self.network(unit, image.as_ref().map(|_| image::PULL));
+        let network = self.network(unit, image.is_some());
         let mut has_changed = false;
 
         for (name, text) in [(IMAGE, image), (NETWORK, network), (DATA, self.data_check(unit))] {
@@ -68,22 +68,19 @@ impl DropIns {
         format!("{} fleetd", word(&format!("+@{}", self.program.display())))
     }
 
-    /// Without their keeper, anybody could remove the rules. So its stop is that of the unit. Commands that begin with
-    /// `dropped` stay out.
-    fn network(&self, unit: &Unit, dropped: Option<&str>) -> Option<String> {
+    /// Without their keeper, anybody could remove the rules. So its stop is that of the unit.
+    fn network(&self, unit: &Unit, is_pinned: bool) -> Option<String> {
         if !unit.is_isolated() {
             return None;
         }
 
         // The join also removes the last container, which saves a run of Docker's client.
         let join = format!("{} --join-network %n", self.as_root());
-        let mut own = unit.file.values("Service", "ExecStartPre");
+        let mut own = image::preparations(&unit.file, is_pinned);
         let mut commands = vec![join.clone()];
         if own.next() == Some(REMOVAL) {
             commands = vec![String::new(), format!("{join} --remove-container {CONTAINER}")];
-            let kept =
-                own.filter(|command| dropped.is_none_or(|start| !command.starts_with(start)));
-            commands.extend(kept.map(str::to_owned));
+            commands.extend(own.map(str::to_owned));
         }
 
         Some(format!(
@@ -149,7 +146,7 @@ mod tests {
     use fleet_api::wire::UnitFile;
 
     /// Returns the `ExecStartPre=` of the drop-in for an isolated unit with these.
-    fn commands(own: &[&str], dropped: Option<&str>) -> Vec<String> {
+    fn commands(own: &[&str], is_pinned: bool) -> Vec<String> {
         let text = format!(
             "[Service]\nExecStartPre={}\nExecStart=docker run --network fl-${{FLEET_BRIDGE}} a\n[X-Service]\nNetworks=a",
             own.join("\nExecStartPre=")
@@ -158,7 +155,7 @@ mod tests {
             Unit::new("a@1.service".parse().unwrap(), Arc::new(UnitFile::parse(&text).unwrap()));
         let drop_ins = DropIns { run: "/run".into(), program: "/fleetd".into() };
 
-        let text = drop_ins.network(&unit, dropped).unwrap();
+        let text = drop_ins.network(&unit, is_pinned).unwrap();
         text.lines()
             .filter_map(|line| line.strip_prefix("ExecStartPre="))
             .map(str::to_owned)
@@ -167,11 +164,12 @@ mod tests {
 
     #[test]
     fn join_takes_the_place_of_the_removal_and_keeps_the_other_commands() {
-        let (join, pull) = ("+@/fleetd fleetd --join-network %n", "-/usr/bin/docker pull a");
+        let join = "+@/fleetd fleetd --join-network %n";
+        let pull = "-/usr/bin/docker pull a";
         let removing = format!("{join} --remove-container %p-%i");
 
-        assert_eq!(commands(&[REMOVAL, pull, "/b"], None), ["", &removing, pull, "/b"]);
-        assert_eq!(commands(&[REMOVAL, pull, "/b"], Some(image::PULL)), ["", &removing, "/b"]);
-        assert_eq!(commands(&["/b", REMOVAL], None), [join]);
+        assert_eq!(commands(&[REMOVAL, pull, "/b"], false), ["", &removing, pull, "/b"]);
+        assert_eq!(commands(&[REMOVAL, pull, "/b"], true), ["", &removing, "/b"]);
+        assert_eq!(commands(&["/b", REMOVAL], false), [join]);
     }
 }
