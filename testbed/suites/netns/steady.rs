@@ -60,9 +60,26 @@ impl Network {
     }
 
     fn load(&self, listed: &[Ipv4Addr], lost: &[Ipv4Addr]) {
+        self.load_and_abort(listed, lost, None);
+    }
+
+    fn load_and_abort(&self, listed: &[Ipv4Addr], lost: &[Ipv4Addr], aborted: Option<Ipv4Addr>) {
+        let folder = self.0.folder("names").unwrap();
         let table =
             forwarding::table(&[(STEADY, listed.to_vec())].into(), &lost.iter().copied().collect());
-        self.shell("machine", &format!("nft -f - <<'END'\n{table}END"));
+        std::fs::write(folder.join("table"), table).unwrap();
+        std::fs::write(folder.join("lost"), aborted.map_or_default(|host| format!("{host}\n")))
+            .unwrap();
+
+        self.shell(
+            "machine",
+            &format!(
+                "cd '{}'; mkdir -p all; ln -sf /run/netns/{} all; set -- table lost all\n{}",
+                folder.display(),
+                self.namespace("container"),
+                forwarding::loading_script()
+            ),
+        );
     }
 
     /// Makes the other machine silent. Its neighbour does not notice, as behind a tunnel.
@@ -138,13 +155,7 @@ fn waiting_client_is_aborted_only_if_its_instance_is_lost() {
     clients.push(net::enter(&network.namespace("container"), mapped).unwrap());
 
     network.cut();
-    network.load(&[CONTAINER], &[INSTANCE]);
-    let (folder, container) = (network.0.folder("abort").unwrap(), network.namespace("container"));
-    network.shell("machine", &format!(
-        "cd '{}'; echo {INSTANCE} > lost; mkdir all; ln -s /run/netns/{container} all; set -- lost all\n{}",
-        folder.display(),
-        forwarding::ABORT
-    ));
+    network.load_and_abort(&[CONTAINER], &[INSTANCE], Some(INSTANCE));
 
     for mut client in clients {
         client.set_read_timeout(Some(SOON)).unwrap();
@@ -172,13 +183,12 @@ fn connection_to_a_silent_listed_instance_is_refused() {
 fn container_reaches_its_own_steady_address() {
     let network = Network::start();
     let _listener = network.listen("container");
-    network.load(&[CONTAINER], &[]);
 
     // Without the module, the file is missing, and the bridge calls no rules.
     for value in [0, 1] {
         let file = "/proc/sys/net/bridge/bridge-nf-call-iptables";
         network.shell("machine", &format!("[ ! -e {file} ] || echo {value} > {file}"));
-        network.shell("machine", forwarding::HAIRPIN);
+        network.load(&[CONTAINER], &[]);
         network.connect("container").unwrap();
     }
 }

@@ -14,7 +14,7 @@ const IS_UNANSWERED: &str =
 
 /// Script that lets a container reach itself by its steady address. With `br_netfilter`, the bridge itself would
 /// return the packet to the container's port, which it does only in hairpin mode.
-pub const HAIRPIN: &str = r#"grep -qsx 1 /proc/sys/net/bridge/bridge-nf-call-iptables || exit 0
+const HAIRPIN: &str = r#"grep -qsx 1 /proc/sys/net/bridge/bridge-nf-call-iptables || exit 0
 ip -oneline link show type bridge_slave | grep -E ' master (docker0|fl-[0-9]+) ' |
     while IFS=':@ ' read -r _ port _; do echo "link set dev $port type bridge_slave hairpin on"; done |
     ip -force -batch -
@@ -23,7 +23,7 @@ ip -oneline link show type bridge_slave | grep -E ' master (docker0|fl-[0-9]+) '
 /// Script that aborts the connections from steady addresses to lost instances, since a client that only waits sends
 /// no packet to the table. Its arguments are a file with the lost addresses, and a directory with the network
 /// namespaces of containers. Only the tracking of connections knows the instance behind a socket.
-pub const ABORT: &str = r#"[ -s "$1" ] || exit 0
+const ABORT: &str = r#"[ -s "$1" ] || exit 0
 awk 'NR == FNR { lost[$1]; next }
     $3 == "tcp" && $6 ~ /^(ESTABLISHED|SYN_SENT)$/ {
         count = 0
@@ -40,6 +40,14 @@ while read -r filter; do
     done
 done > /dev/null
 "#;
+
+/// Returns the script that loads a table. Its arguments are the table's file, and then those of `ABORT`.
+///
+/// It is one script since each instance that comes or goes loads a table on all machines, and systemd needs longer to
+/// start a program than these take.
+pub fn loading_script() -> String {
+    format!("(\n{HAIRPIN})\nnft -f \"$1\" || exit\nshift\n(\n{ABORT})\nexit 0\n")
+}
 
 /// Addresses of the listed instances, by steady address.
 pub type Targets = BTreeMap<Ipv4Addr, Vec<Ipv4Addr>>;

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::daemon::services::directory::{Directory, Entries, unhealthy};
-use crate::daemon::services::forwarding::{ABORT, HAIRPIN, NETWORK, Targets, table, unlisted};
+use crate::daemon::services::forwarding::{NETWORK, Targets, loading_script, table, unlisted};
 use crate::daemon::services::losses;
 use base::durable_file::{self, Attributes};
 use base::net::TokioNet;
@@ -161,8 +161,7 @@ async fn load(
     let (unit, text) = (folder.join(UNIT), unit_text(folder));
     let before = std::fs::read_to_string(&unit).ok();
     if before.as_ref() != Some(&text) {
-        write("hairpin.sh", HAIRPIN)?;
-        write("abort.sh", ABORT)?;
+        write("names.sh", &loading_script())?;
         write(UNIT, &text)?;
         // An older daemon has written another one since the boot.
         if before.is_some() {
@@ -184,8 +183,7 @@ fn unit_text(folder: &Path) -> String {
     format!(
         "[Unit]\nDescription=Lead the virtual IPs of services to their instances\n\
          DefaultDependencies=no\nStartLimitIntervalSec=0\n\n\
-         [Service]\nType=oneshot\nExecStartPre=-sh {folder}/hairpin.sh\nExecStart=nft -f {folder}/names.nft\n\
-         ExecStartPost=-sh {folder}/abort.sh {folder}/lost /run/docker/netns\n\
+         [Service]\nType=oneshot\nExecStart=sh {folder}/names.sh {folder}/names.nft {folder}/lost /run/docker/netns\n\
          SyslogLevel=err\nLogLevelMax=notice\n\
          CapabilityBoundingSet=CAP_NET_ADMIN CAP_SYS_ADMIN\nNoNewPrivileges=yes\n"
     )
@@ -253,7 +251,8 @@ mod tests {
             () = steps => {}
         }
 
-        assert_eq!((&*read("lost"), &*read("abort.sh")), ("", ABORT));
+        assert_eq!(read("lost"), "");
+        assert_eq!(read("names.sh"), loading_script());
         assert!(read("names.nft").contains("{ 10.42.1.2, 10.42.1.3 } goto refusal"));
     }
 }
