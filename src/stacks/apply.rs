@@ -1,10 +1,13 @@
 //! Takes the steps of a deploy or a restore.
 
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+
 use crate::cluster::{Cluster, Vault};
 use crate::compose;
 use crate::error::{Result, StackError};
 use crate::gather::Facts;
 use crate::images;
+use crate::members::{Member, in_groups};
 use crate::plan::{self, Step};
 use crate::preflight::{Place, Preflight};
 use crate::progress::{Progress, Report, Warning};
@@ -17,6 +20,8 @@ use fleet_api::wire::stack_record::StackRecord;
 
 /// Status of fleet's refusals.
 const CONFLICT: u16 = 409;
+/// Number of services that are removed at a time.
+const REMOVALS_MAX: usize = 32;
 
 /// The one who waits for the steps: a command, or the leader of a restore.
 pub trait Observer: Report {
@@ -58,22 +63,32 @@ pub async fn destroy<O: Observer>(
     stack: &str,
     observer: &mut O,
 ) -> std::result::Result<bool, O::Error> {
-    let units = async {
+    let found = async {
         cluster.remove_preflights(stack).await?;
         // First, so that a release under way makes no service anew.
         cluster.fleet.forget_stack(stack).await.map_err(StackError::fleet("Error destroying"))?;
 
-        let members = cluster.members(stack).await?.into_iter();
-        let (services, files): (Vec<_>, Vec<_>) = members.map(|it| (it.service, it.file)).unzip();
-        cluster.warn_of_neighbours(stack, [&Vec::from_iter(&files), &[]], observer).await?;
-        let commands = cluster.commands_of(&services).await?.into_iter().map(|(unit, _)| unit.name);
-        Ok(Vec::from_iter(commands.chain(services.iter().map(|service| service.name.clone()))))
-    };
-    let units = units.await.map_err(|error| observer.fail(error))?;
+        let members = cluster.members(stack).await?;
+        let files: Vec<_> = members.iter().map(|member| &member.file).collect();
+        cluster.warn_of_neighbours(stack, [&files, &[]], observer).await?;
 
-    let removals = units.iter().map(|unit| Step::Remove(unit));
-    let steps: Vec<_> = removals.chain([Step::RemoveUnusedSecrets(stack)]).collect();
-    apply(cluster, &steps, observer).await.map(|()| !units.is_empty())
+        let services: Vec<_> = members.iter().map(|member| member.service.clone()).collect();
+        let commands = cluster.commands_of(&services).await?.into_iter().map(|(unit, _)| unit.name);
+        Ok((Vec::from_iter(commands), members))
+    };
+    let (commands, members) = found.await.map_err(|error| observer.fail(error))?;
+
+    let groups = in_groups(members);
+    let mut steps = vec![Step::Remove(commands.iter().map(String::as_str).collect())];
+    steps.extend(removals(&groups));
+    steps.push(Step::RemoveUnusedSecrets(stack));
+    apply(cluster, &steps, observer).await.map(|()| !groups.is_empty())
+}
+
+/// Returns the steps that remove services, which are [`in_groups`].
+pub fn removals(groups: &[Vec<Member>]) -> Vec<Step<'_>> {
+    let names = groups.iter().map(|group| group.iter().map(|member| member.name.as_str()));
+    names.map(|names| Step::Remove(names.collect())).collect()
 }
 
 impl Facts {
@@ -98,6 +113,21 @@ impl Facts {
 }
 
 impl<'a, O: Observer> Run<'a, O> {
+    async fn remove(&mut self, units: &[&str]) -> Result<()> {
+        let cluster = self.cluster;
+        let mut removals = Vec::new();
+        for &unit in units {
+            self.observer.progress(Progress::Removing(unit));
+            removals.push(async move { cluster.remove(unit).await.map(|()| unit) });
+        }
+
+        let mut removed = stream::iter(removals).buffered(REMOVALS_MAX);
+        while let Some(unit) = removed.try_next().await? {
+            self.observer.progress(Progress::Removed(unit));
+        }
+        Ok(())
+    }
+
     async fn take(&mut self, step: &'a Step<'_>) -> Result<()> {
         let cluster = self.cluster;
         match step {
@@ -125,12 +155,7 @@ impl<'a, O: Observer> Run<'a, O> {
                 let stored = cluster.fleet.store_text(stack, &text).await;
                 stored.map_err(StackError::fleet(format!("Error deploying {unit}")))
             }
-            Step::Remove(unit) => {
-                self.observer.progress(Progress::Removing(unit));
-                cluster.remove(unit).await?;
-                self.observer.progress(Progress::Removed(unit));
-                Ok(())
-            }
+            Step::Remove(units) => self.remove(units).await,
             Step::Deploy { unit, deploy, smaller } => {
                 self.deploy(unit, deploy, smaller.as_ref()).await
             }

@@ -27,22 +27,31 @@ pub struct Member {
     pub file: UnitFile,
 }
 
-/// Sorts services so that each stands before those that it needs: the order in which they stop.
-pub fn in_order(members: impl IntoIterator<Item = Member>) -> Vec<Member> {
+/// Groups services in the order in which they stop: each before those that it needs, and a group at once.
+pub fn in_groups(members: impl IntoIterator<Item = Member>) -> Vec<Vec<Member>> {
     let with_needs = |member: Member| {
         let options = ServiceOptions::read(&member.name, &member.file).ok().flatten();
         (options.unwrap_or_default().after, member)
     };
     let mut left: Vec<_> = members.into_iter().map(with_needs).collect();
 
-    let mut all = Vec::new();
+    let mut groups = Vec::new();
     while !left.is_empty() {
-        let is_needed =
-            |name: &UnitName| left.iter().any(|(needs, _)| needs.contains(name.prefix()));
-        let free = left.iter().position(|(_, member)| !is_needed(&member.name)).unwrap_or(0);
-        all.push(left.remove(free).1);
+        let needed: BTreeSet<_> = left.iter().flat_map(|(needs, _)| needs).cloned().collect();
+        let free = left.extract_if(.., |(_, member)| !needed.contains(member.name.prefix()));
+        let mut group: Vec<_> = free.map(|(_, member)| member).collect();
+        // Services of different deploys may need each other.
+        if group.is_empty() {
+            group.push(left.remove(0).1);
+        }
+        groups.push(group);
     }
-    all
+    groups
+}
+
+/// Sorts services as [`in_groups`] does.
+pub fn in_order(members: impl IntoIterator<Item = Member>) -> Vec<Member> {
+    in_groups(members).into_iter().flatten().collect()
 }
 
 impl Cluster {

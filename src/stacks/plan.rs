@@ -45,8 +45,8 @@ pub enum Step<'a> {
         unit: &'a UnitName,
         file: &'a UnitFile,
     },
-    /// Removes a service with its instances.
-    Remove(&'a str),
+    /// Removes services with their instances, side by side.
+    Remove(Vec<&'a str>),
     /// Begins the rollout of a version, or of the `smaller` one if the cluster refuses it.
     Deploy {
         unit: &'a str,

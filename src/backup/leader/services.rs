@@ -19,11 +19,11 @@ use fleet_api::wire::stack_record::StackRecord;
 use fleet_api::wire::{Key, RegistryPaths, Requirements, UnitFile, UnitName, UnitOption, lock};
 use rpc::wire::prefixes::FLEET;
 use rpc::wire::trust::{COMPOSE_SALT, SECRETS};
-use stacks::apply::{Observer, apply};
+use stacks::apply::{Observer, apply, removals};
 use stacks::cluster::{Cluster, Vault};
 use stacks::compose::Secret;
 use stacks::error::StackError;
-use stacks::members::{Member, POLL_INTERVAL, in_order};
+use stacks::members::{Member, POLL_INTERVAL, in_groups, in_order};
 use stacks::plan::Step;
 use stacks::progress::{Progress, Report, Warning};
 
@@ -171,10 +171,8 @@ pub(super) async fn obstacle(
 
 /// Removes the services of the stack.
 pub(super) async fn destroy(work: &Work<'_>) -> Result<()> {
-    let members = deployed(work).await?;
-    let steps: Vec<_> =
-        members.iter().rev().map(|member| Step::Remove(member.name.as_str())).collect();
-    apply(&cluster(work), &steps, &mut Restorer(work)).await
+    let groups = in_groups(deployed(work).await?.into_iter().rev());
+    apply(&cluster(work), &removals(&groups), &mut Restorer(work)).await
 }
 
 /// Removes the stack as `corebox destroy` does.

@@ -578,3 +578,17 @@ async fn slips_around_a_release_are_named() {
     expect(sites.deploy(flags, &slow).await, 0, "no service has the profile `debgu`");
     expect(sites.fleetctl("corebox restart shop").await, 1, "shop is being deployed");
 }
+
+#[tokio::test(start_paused = true)]
+async fn destroy_stops_services_side_by_side_and_before_those_that_they_need() {
+    let slow = |key: &str| plain(key, 1).replace(QUICK, &format!("{QUICK}, StopAfter: 1m"));
+    let client = |key: &str| with(&slow(key), "depends_on: [base]");
+    let sites = deployed(&[&[slow("base"), client("one"), slow("other"), client("two")]]).await;
+
+    let began = Instant::now();
+    let (code, said) = sites.fleetctl("corebox destroy --yes shop").await;
+
+    assert_eq!((code, began.elapsed().as_secs() / 60), (0, 2), "{said}");
+    assert!(said.ends_with("Destroyed base.shop@.service\n"), "{said}");
+    runs(&sites, "");
+}
