@@ -1,6 +1,6 @@
 //! All that the API shows of a cluster, for a reader that follows the registry itself.
 
-use crate::daemon::api::{data_handlers, handlers, service_handlers};
+use crate::daemon::api::{data_handlers, entities, service_handlers};
 use crate::daemon::cluster::Cluster;
 use crate::daemon::placements::globals_on;
 use crate::daemon::services::survey::Member;
@@ -27,14 +27,14 @@ pub struct Inventory {
 
 impl Inventory {
     pub fn of(cluster: &Cluster) -> Self {
-        let unit = |(name, job)| handlers::bare_unit_entity(cluster, name, job);
-        let state = |(name, state)| handlers::state_entity(cluster, name, state);
+        let unit = |(name, job)| entities::bare_unit(cluster, name, job);
+        let state = |(name, state)| entities::state(cluster, name, state);
         let service = |service| service_handlers::entity(cluster, service);
-        let machine = |machine| handlers::machine_entity(cluster, machine);
+        let machine = |machine| entities::machine(cluster, machine);
         Self {
             data: data_handlers::entities(cluster),
             machines: cluster.machines().values().map(machine).collect(),
-            conditions: handlers::conditions(cluster),
+            conditions: entities::conditions(cluster),
             services: cluster.services().all().map(service).collect(),
             stacks: promises::all(cluster),
             units: cluster.jobs().map(unit).collect(),

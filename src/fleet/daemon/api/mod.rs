@@ -9,6 +9,7 @@
 mod data_handlers;
 pub mod direct;
 pub mod discovery;
+mod entities;
 pub mod handlers;
 pub mod inventory;
 mod release_handlers;
