@@ -10,35 +10,24 @@ mod faults;
 mod fences;
 mod losses;
 mod outages;
+mod outcome;
+mod setup;
+mod software;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr};
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use base::clock::Timestamp;
 use base::disk::{DiskSnapshot, MemoryDisk};
-use base::http::listen;
-use base::net::{Address, Net as _};
 use base::random::Random;
-use base::tasks::Tasks;
-use etcd::consensus::auto_compaction::AutoCompaction;
-use etcd::consensus::log_writer::WriterKind;
-use etcd::consensus::mistakes::Mistakes;
-use etcd::consensus::versions::Versions;
-use etcd::consensus::{ChangeRules, Cluster, Member, Options, Peer, Seams};
-use etcd::server::access::Access;
-use etcd::server::client_port::ClientPort;
-use etcd::server::v3::deletions::Deletions;
-use etcd::server::{peer, v2, v3};
+use etcd::consensus::{Cluster, Member, Options, Peer, Seams};
 use parking_lot::{Mutex, MutexGuard};
-use store::wal::Sizes;
 
 use crate::context::ClientContext;
 use crate::daemons::Daemons;
@@ -46,13 +35,15 @@ use crate::fleet::Fleet;
 use crate::guarantees::{self, V3Response, WatchObservation};
 use crate::invariants::Invariants;
 use crate::linearizability::{V2Response, linearizable};
-use crate::member_writer;
 use crate::net::{SimClock, TurmoilNet};
-use crate::permissions::{Decided, Permissions};
+use crate::permissions::Permissions;
 use crate::recorder::Recorder;
 use crate::restarts::Restarts;
 use crate::run::faults::{LinkFault, PendingCrash};
 use crate::run::losses::RecoveringMember;
+pub use crate::run::outcome::{Losses, Outcome};
+pub use crate::run::setup::{Scenario, Setup};
+use crate::run::software::{options, serve};
 use crate::v2_client::V2Client;
 use crate::v3_client::V3Client;
 use crate::watcher::Watcher;
@@ -70,171 +61,6 @@ const PROBE: u64 = 20;
 const FIRST_DAEMON: u64 = 100;
 const PEER_PORT: u16 = 2380;
 const CLIENT_PORT: u16 = 2379;
-/// Timeout of a member for a client's request.
-const TIMEOUT: Duration = Duration::from_millis(900);
-/// Number of entries that the clients and timers can write in one step, with a margin.
-const STEP_ENTRIES_MAX: u64 = 16;
-
-/// Parameters of a run.
-#[derive(Debug, Clone)]
-pub struct Setup {
-    /// Seed of all random numbers.
-    pub seed: u64,
-    /// Planted mistakes of the members.
-    pub mistakes: Mistakes,
-    /// Simulated time with faults, in milliseconds.
-    pub fault_ms: u64,
-    /// Timeout for the repaired cluster to recover, in simulated milliseconds.
-    pub repair_ms: u64,
-    /// Number of daemons of the container network, which then replace the other clients.
-    pub daemons: u64,
-    /// Number of machines that take turns to restart. They replace the other clients, too.
-    pub restarts: u64,
-    /// Number of users whose permission changes. They replace the other clients, too.
-    pub users: u64,
-    /// Number of machines with fleet. They replace the other clients, too.
-    pub machines: u64,
-    pub scenario: Scenario,
-    /// Delay of every message, in milliseconds; `None` for random ones.
-    pub latency_ms: Option<u64>,
-    /// `true` to keep the lines of the trace besides their hash.
-    pub keep_lines: bool,
-}
-
-impl Setup {
-    /// Returns the default parameters for a seed.
-    pub fn new(seed: u64) -> Self {
-        let mistakes = Mistakes::default();
-        let (daemons, restarts, users, machines) = (0, 0, 0, 0);
-        let (fault_ms, repair_ms, keep_lines) = (10_000, 20_000, false);
-        Self {
-            seed,
-            mistakes,
-            fault_ms,
-            repair_ms,
-            daemons,
-            restarts,
-            users,
-            machines,
-            scenario: Scenario::Outages,
-            latency_ms: None,
-            keep_lines,
-        }
-    }
-
-    /// Returns the parameters for a seed with machines of fleet.
-    pub fn with_fleet(seed: u64) -> Self {
-        Self { machines: 4, repair_ms: 600_000, ..Self::new(seed) }
-    }
-
-    /// Returns the parameters for a seed with a fenced unit.
-    pub fn with_fence(seed: u64) -> Self {
-        Self { machines: 3, scenario: Scenario::Fence, fault_ms: 3_000, ..Self::with_fleet(seed) }
-    }
-
-    /// Returns the parameters for a seed with machines that probe each other.
-    pub fn with_failover(seed: u64) -> Self {
-        Self { machines: 4, scenario: Scenario::Failover, ..Self::with_fence(seed) }
-    }
-}
-
-/// Units and faults of the machines with fleet.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Scenario {
-    /// Plain units through outages, and then deploys.
-    Outages,
-    /// One fenced unit.
-    Fence,
-    /// Services whose machines go silent.
-    Failover,
-}
-
-/// Result of a run.
-#[derive(Debug, Clone, Default)]
-pub struct Outcome {
-    /// Hash of the trace.
-    pub hash: u64,
-    pub steps: u64,
-    /// Calls of v2 clients.
-    pub calls: usize,
-    /// v2 calls with a response.
-    pub answered: usize,
-    /// v3 calls with a response.
-    pub answered_v3: usize,
-    /// Events that watches received.
-    pub events: usize,
-    /// Crashes of members.
-    pub crashes: u64,
-    /// Crashes during a sync of the disk.
-    pub crashes_in_sync: u64,
-    /// Members that stopped because of a disk error.
-    pub disk_errors: u64,
-    /// Checkpoints that members installed.
-    pub installed: u64,
-    /// Compactions of the v3 keys.
-    pub compactions: usize,
-    /// Calls of users whose answer their permission decides.
-    pub decided: Decided,
-    /// Leases that expired or were revoked.
-    pub leases_ended: usize,
-    /// Alarms that were raised.
-    pub alarms: u64,
-    /// Unsynced disk operations that crashes lost or tore.
-    pub lost_writes: u64,
-    /// Losses besides unsynced operations.
-    pub losses: Losses,
-    /// First violation.
-    pub violation: Option<String>,
-    /// Lines of the trace, if [`Setup::keep_lines`] is `true`.
-    pub lines: Vec<String>,
-}
-
-/// Numbers of faults that cost members more than unsynced operations.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Losses {
-    /// Disks that were replaced by empty ones.
-    pub disks_lost: u64,
-    /// Disks that were restored from an older copy.
-    pub disks_restored: u64,
-    /// Clocks that were set, to a wrong time or back.
-    pub clocks_set: u64,
-    /// Members that were removed and replaced by new ones.
-    pub replaced: u64,
-}
-
-impl std::ops::AddAssign for Losses {
-    fn add_assign(&mut self, other: Self) {
-        self.disks_lost += other.disks_lost;
-        self.disks_restored += other.disks_restored;
-        self.clocks_set += other.clocks_set;
-        self.replaced += other.replaced;
-    }
-}
-
-impl fmt::Display for Outcome {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{} steps, {} of {} calls answered, {} of v3, {} events, {} compactions, {} leases ended, {} alarms, {} crashes ({} in a sync) lost {} unsynced operations, {} disk errors, {} checkpoints installed, {:?}, hash {:016x}",
-            self.steps,
-            self.answered,
-            self.calls,
-            self.answered_v3,
-            self.events,
-            self.compactions,
-            self.leases_ended,
-            self.alarms,
-            self.crashes,
-            self.crashes_in_sync,
-            self.lost_writes,
-            self.disk_errors,
-            self.installed,
-            self.losses,
-            self.hash
-        )
-    }
-}
-
 /// Simulated host of a member.
 struct Host {
     ip: IpAddr,
@@ -333,91 +159,6 @@ pub(crate) fn align_task_numbers() {
     let runtime = runtime.expect("a runtime without I/O and timers always starts");
     let next = || runtime.spawn(async {}).id().to_string().parse::<u64>();
     while !next().expect("a task's number").is_multiple_of(PERIOD) {}
-}
-
-/// Software of a member's host, from one start to the next crash.
-async fn serve(
-    options: Options,
-    seams: Seams,
-    member: Slot<Member>,
-    failed: Slot<String>,
-    stop: Arc<AtomicBool>,
-) -> Result<(), Box<dyn std::error::Error>> {
-    match start(options, seams, &stop).await {
-        Ok(started) => *member.lock() = Some(started),
-        // The simulation decides if the failure is allowed.
-        Err(error) => {
-            let why = error.to_string();
-            *failed.lock() = Some(why);
-        }
-    }
-    std::future::pending().await
-}
-
-async fn start(
-    options: Options,
-    seams: Seams,
-    stop: &Arc<AtomicBool>,
-) -> Result<Member, Box<dyn std::error::Error>> {
-    let random = seams.random.fork();
-    let election = Duration::from_millis(options.election_ms);
-    let member = Member::start(options, seams).await?;
-    let tasks = Tasks::default();
-    let any = |port| Address::Tcp(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port));
-    peer::serve(TurmoilNet.bind(&any(PEER_PORT)).await?, &member, &tasks);
-    let grpc = v3::Service::new(v3::Shared {
-        limits: v3::Limits::default(),
-        member: member.clone(),
-        random: Arc::new(random.fork()),
-        deadline: TIMEOUT,
-        election,
-        stop: tasks.stopping(),
-        deletions: Deletions::new(tasks.clone()),
-        readers: Arc::default(),
-        users: v3::Users::default(),
-    });
-    grpc.readers.watch(&tasks);
-    let service = v2::Service {
-        member: member.clone(),
-        clock: member.clock(),
-        deadline: TIMEOUT,
-        stop: tasks.stopping(),
-        passwords: v2::V2Passwords::default(),
-    };
-    let clients = TurmoilNet.bind(&any(CLIENT_PORT)).await?;
-    let answers = ClientPort::new(Arc::new(grpc), service, Access::default());
-    listen::serve_http1_and_http2(clients, answers, &listen::ConnectionLimit::default(), &tasks);
-    let (writes, stop) = (member.clone(), stop.clone());
-    tasks.spawn(
-        "member-writer",
-        |_| async move { member_writer::work(writes, random, &stop).await },
-    );
-    Ok(member)
-}
-
-/// Returns random options for a member.
-fn options(setup: &Setup, cluster: &Cluster, id: u64, random: &Random) -> Options {
-    let heartbeat_ms = random.between(40, 80);
-    let segment_bytes = random.between(4, 32) << 10;
-    let compaction_ms = random.between(300, 3_000);
-    let keep = AutoCompaction::Periodic(Duration::from_millis(compaction_ms));
-    // A single member can write and purge an entry within one step, so that the checks never see it.
-    let kept_min = if cluster.members.len() == 1 { STEP_ENTRIES_MAX } else { 0 };
-    Options {
-        heartbeat_ms,
-        election_ms: heartbeat_ms * random.between(4, 6),
-        writer: WriterKind::Task,
-        sizes: Sizes { first_bytes: 4 << 10, segment_bytes },
-        checkpoint_log_bytes: random.between(1, 16) << 10,
-        entries_kept: kept_min + random.between(0, 10),
-        quota_bytes: random.one_in(6).then(|| random.between(600, 3_000)),
-        auto_compaction: random.one_in(4).then_some(keep),
-        // Members do not publish their URLs here, so none counts as started.
-        change_rules: ChangeRules { strict: false, ..ChangeRules::default() },
-        versions: if random.one_in(4) { Versions::FIRST } else { Versions::OWN },
-        mistakes: setup.mistakes,
-        ..Options::new(id, cluster.clone(), PathBuf::from("/member"))
-    }
 }
 
 struct Simulation {
