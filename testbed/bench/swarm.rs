@@ -3,7 +3,7 @@
 //! Both get the same Compose file in turn. One observer asks each node's Docker which containers run.
 
 use std::fmt::Write as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -110,19 +110,33 @@ pub(super) fn run(options: &Options) -> Result<(), LabError> {
     })
 }
 
-/// Measures both contenders, and adds their figures and the ratio. Returns Swarm's figure.
+/// Name, unit and bar of a figure.
+type Row<'a> = (&'a str, &'static str, f64);
+
+/// Measures both contenders, and adds their figures.
 fn compare(
     figures: &mut Figures,
-    (name, unit, bar): (&str, &'static str, f64),
+    row: Row<'_>,
     mut measure: impl FnMut(Contender) -> Result<f64, LabError>,
-) -> Result<f64, LabError> {
-    let (ours, swarm) = (measure(Contender::Ours)?, measure(Contender::Swarm)?);
+) -> Result<(), LabError> {
+    add_pair(figures, row, measure(Contender::Ours)?, measure(Contender::Swarm)?);
+    Ok(())
+}
+
+/// Adds the figures of both contenders, and their ratio.
+fn add_pair(figures: &mut Figures, (name, unit, bar): Row<'_>, ours: f64, swarm: f64) {
     say(&format!("  {name}: {ours:.2} {unit}; Swarm {swarm:.2} {unit}"));
 
     figures.add(name, unit, None, ours);
     figures.add(&format!("{name}, Swarm"), unit, None, swarm);
     figures.add(&format!("{name}, ours ÷ Swarm"), "", Some(bar), ours / swarm);
-    Ok(swarm)
+}
+
+/// Asks the Docker of a node.
+fn docker(socket: &Path, method: &str, path: &str, body: &str) -> Result<Value, LabError> {
+    let body = Some(("application/json", body));
+    let answer = http::ask_socket(socket, &Request { method, path, body }, BOOT)?;
+    if answer.status == 204 { Ok(Value::Null) } else { answer.json() }
 }
 
 impl Bench {
@@ -155,17 +169,11 @@ impl Bench {
         ssh.forward_socket(base::docker::SOCKET, &self.socket(number))
     }
 
-    fn docker(&self, number: u8, method: &str, path: &str, body: &str) -> Result<Value, LabError> {
-        let body = Some(("application/json", body));
-        let answer = http::ask_socket(&self.socket(number), &Request { method, path, body }, BOOT)?;
-        if answer.status == 204 { Ok(Value::Null) } else { answer.json() }
-    }
-
     /// Returns the versions of the containers that run on some nodes.
     fn versions(&self, nodes: &[u8]) -> Result<Vec<u32>, LabError> {
         let mut all = Vec::new();
         for &number in nodes {
-            let listed = self.docker(number, "GET", "/containers/json", "")?;
+            let listed = docker(&self.socket(number), "GET", "/containers/json", "")?;
             let labels = listed.as_array().into_iter().flatten().map(|it| &it["Labels"][LABEL]);
             all.extend(labels.filter_map(|label| label.as_str()?.parse::<u32>().ok()));
         }
@@ -239,13 +247,11 @@ impl Bench {
 
         self.on_all("docker network ls -qf name=^fl- | xargs -r docker network rm")?;
         let without_bridges = start(Contender::Ours)?;
-        let swarm = compare(figures, (&name, "s", 1.1), start)?;
-        figures.add(
-            &format!("{name} on unused machines ÷ Swarm"),
-            "",
-            Some(1.1),
-            without_bridges / swarm,
-        );
+        let (ours, swarm) = (start(Contender::Ours)?, start(Contender::Swarm)?);
+
+        add_pair(figures, (&name, "s", 1.1), ours, swarm);
+        let unused = format!("{name} on unused machines ÷ Swarm");
+        figures.add(&unused, "", Some(1.1), without_bridges / swarm);
         Ok(())
     }
 
@@ -253,12 +259,9 @@ impl Bench {
     fn limit(&self, figures: &mut Figures) -> Result<(), LabError> {
         let body = serde_json::json!({"Image": image(), "Labels": {LABEL: "1"}}).to_string();
         let start = |socket: PathBuf| {
-            let post = |path: &str, body| {
-                let body = Some(("application/json", body));
-                http::ask_socket(&socket, &Request { method: "POST", path, body }, BOOT)
-            };
-            let created = post("/containers/create", &body)?.json()?;
-            post(&format!("/containers/{}/start", created["Id"].as_str().unwrap_or_default()), "")
+            let created = docker(&socket, "POST", "/containers/create", &body)?;
+            let id = created["Id"].as_str().unwrap_or_default();
+            docker(&socket, "POST", &format!("/containers/{id}/start"), "")
         };
 
         let began = Instant::now();
@@ -309,7 +312,6 @@ impl Bench {
             let busy = idle::cores(&self.0, &NODES)?;
             self.destroy(contender).map(|()| (busy - idle) * 100.0)
         })
-        .map(drop)
     }
 
     fn power_cuts(&mut self, victim: u8, figures: &mut Figures) -> Result<(), LabError> {
@@ -335,7 +337,6 @@ impl Bench {
             self.revive(victim, contender)?;
             self.destroy(contender).map(|()| seconds)
         })
-        .map(drop)
     }
 
     /// Boots a node, and waits until it belongs to the cluster again.
