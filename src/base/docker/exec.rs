@@ -35,19 +35,29 @@ struct Created {
 struct ExecState {
     running: bool,
     exit_code: Option<i32>,
+    #[serde(default)]
+    pid: i32,
+}
+
+fn post(target: String, body: &Value) -> Request {
+    Request::new(Method::POST, target).with_body("application/json", body.to_string())
 }
 
 impl Docker {
-    /// Runs a command, and waits for its end. The caller sets the timeout, which does not end the command.
-    pub async fn exec(&self, container: &str, words: &[String]) -> Result<Ended, DockerError> {
-        let post = |target, body: Value| {
-            Request::new(Method::POST, target).with_body("application/json", body.to_string())
-        };
+    /// Prepares a command, and returns its id.
+    pub async fn create_exec(
+        &self,
+        container: &str,
+        words: &[String],
+    ) -> Result<String, DockerError> {
         let creation = json!({"Cmd": words, "AttachStderr": true});
-        let created = self.call(post(format!("/containers/{container}/exec"), creation)).await?;
-        let Created { id } = serde_json::from_slice(&created)?;
+        let created = self.call(post(format!("/containers/{container}/exec"), &creation)).await?;
+        Ok(serde_json::from_slice::<Created>(&created)?.id)
+    }
 
-        let mut stream = self.open(post(format!("/exec/{id}/start"), json!({}))).await?;
+    /// Starts a command, and waits for its end. The caller sets the timeout, after which the command still runs.
+    pub async fn run_exec(&self, id: &str) -> Result<Ended, DockerError> {
+        let mut stream = self.open(post(format!("/exec/{id}/start"), &json!({}))).await?;
         let mut output = Output::default();
         while let Some(chunk) = stream.chunk().await? {
             output.add(&chunk);
@@ -55,11 +65,17 @@ impl Docker {
 
         loop {
             let state = self.get(&format!("/exec/{id}/json")).await?;
-            if let ExecState { running: false, exit_code: Some(code) } = state {
+            if let ExecState { running: false, exit_code: Some(code), .. } = state {
                 return Ok(Ended { code, errors: output.text });
             }
             tokio::time::sleep(EXIT_INTERVAL).await;
         }
+    }
+
+    /// Returns the id on this machine of the process of a command, while that runs.
+    pub async fn process_of_exec(&self, id: &str) -> Result<Option<i32>, DockerError> {
+        let ExecState { running, pid, .. } = self.get(&format!("/exec/{id}/json")).await?;
+        Ok((running && pid > 1).then_some(pid))
     }
 }
 

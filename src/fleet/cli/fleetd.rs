@@ -205,7 +205,7 @@ async fn serve(
         conditions: follow_conditions(&tasks),
         ..Context::new(run::connect_through(net.clone()), systemd, machine_id, String::new())
     };
-    tasks.spawn_until_stopped("containers", async move { checker.containers.follow().await });
+    tasks.spawn_until_stopped("containers", async move { checker.keep_up().await });
     let directory = context.directory.clone();
     let folder = context.run_folder.join("fleet");
     tasks

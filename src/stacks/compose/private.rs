@@ -11,6 +11,7 @@ use crate::compose::draft::{Context, Draft, RUNTIME};
 use crate::compose::flags;
 use crate::compose::traefik;
 use crate::compose::tree::{Item, Value};
+use fleet_api::wire::container_check::with_variables;
 use fleet_api::wire::stack::SECRETS_FOLDER;
 use fleet_api::wire::words::{check_word, line, word};
 use rpc::wire::masks::MASK;
@@ -175,7 +176,7 @@ impl Draft {
 
         for (_, value) in self.options.iter_mut().filter(|(key, _)| key == "HealthCheck") {
             if let Some(command) = value.strip_prefix("exec:").filter(|it| it.contains(VARIABLE)) {
-                *value = format!("exec:. {path} && exec {command}");
+                *value = format!("exec:{}", with_variables(&path, command));
             }
         }
         Ok(Some(path))

@@ -1,11 +1,12 @@
-//! Broken versions under load, and machines that only seem to be lost.
+//! Broken versions under load, checks that hang, and machines that only seem to be lost.
 
 use std::thread::sleep;
 use std::time::Duration;
 
 use base::shell::quoted;
-use testbed::hosting::Hosting;
+use testbed::hosting::{BOOT, Hosting};
 use testbed::progress::Steps;
+use testbed::wait;
 
 const MEMBERS: [u8; 3] = [1, 2, 3];
 
@@ -90,4 +91,28 @@ fn soak_rollouts_move_nothing_off_busy_or_paused_machines() {
         sleep(Duration::from_secs(20));
         assert_eq!(containers(&hosting), before);
     }
+}
+
+#[test]
+fn soak_rollouts_kill_checks_that_hang() {
+    let mut hosting = Hosting::empty().unwrap();
+    hosting.found("corebox cluster new shop", 1, 0).unwrap();
+    let file = "name: site
+services:
+  web:
+    image: coreos/example
+    command: [busybox, sleep, inf]
+    user: '1000'
+    healthcheck: {test: 'test ! -e /dev/shm/hang || busybox sleep $WAIT || exit 1', interval: 1s, timeout: 1s, retries: 1000}
+    x-service: {HealthyAfter: 1s}";
+    hosting
+        .run(&format!("echo {} > compose.yaml; WAIT=4321 corebox deploy", quoted(file)))
+        .unwrap();
+
+    hosting.root(1, "docker exec web.site-1 sh -c ': > /dev/shm/hang'").unwrap();
+    let find = "docker top web.site-1 | grep -E ' busybox sleep 4321$' | awk '{print $2}' | grep .";
+    let process = wait::until("a check that hangs", BOOT, || hosting.root(1, find)).unwrap();
+
+    let is_gone = format!("! docker top web.site-1 | grep -qw {}", process.trim());
+    wait::until("its end", BOOT, || hosting.root(1, &is_gone)).unwrap();
 }

@@ -10,11 +10,12 @@ use futures_util::future::BoxFuture;
 use crate::daemon::job::Unit;
 pub use crate::daemon::services::containers::Container;
 use crate::daemon::services::containers::Containers;
+use crate::daemon::services::execs::Execs;
 use crate::daemon::services::losses;
 use base::clock::{Clock as _, SystemClock};
 use base::docker::Docker;
 use base::exit::chain;
-use base::host::{Host, Program};
+use base::host::{Host, Program, ProgramOutput};
 use base::http::client::{HttpClient, Request};
 use base::net::{Address, Net};
 use base::url::Origin;
@@ -58,7 +59,8 @@ pub struct LocalChecker {
     net: Arc<dyn Net>,
     /// Runs the commands.
     host: Arc<dyn Host>,
-    pub containers: Containers,
+    containers: Containers,
+    execs: Execs,
 }
 
 /// Command by which a check gives up the daemon's protection from the OOM killer.
@@ -117,12 +119,29 @@ impl Checker for LocalChecker {
 
 impl LocalChecker {
     pub fn new(net: Arc<dyn Net>, host: Arc<dyn Host>) -> Self {
-        Self { containers: Containers::new(Docker::new(net.clone(), DOCKER_TIMEOUT)), net, host }
+        let docker = || Docker::new(net.clone(), DOCKER_TIMEOUT);
+        Self { containers: Containers::new(docker()), execs: Execs::new(docker()), net, host }
+    }
+
+    /// Follows Docker's events, and kills the commands of checks that have timed out. Never returns.
+    pub async fn keep_up(&self) {
+        tokio::join!(biased; self.containers.follow(), self.execs.kill_abandoned());
     }
 
     async fn connect(&self, address: IpAddr, port: u16) -> Result<(), String> {
         let connected = self.net.connect(&Address::Tcp((address, port).into())).await;
         connected.map(drop).map_err(|error| format!("port {port}: {error}"))
+    }
+
+    async fn in_container(&self, name: &str, words: &[String]) -> Result<ProgramOutput, String> {
+        let ended = self.execs.run(name, words).await.map_err(|error| chain(&error))?;
+        Ok(ProgramOutput { code: Some(ended.code), output: Vec::new(), errors: ended.errors })
+    }
+
+    async fn in_shell(&self, unit: &Unit, script: &str) -> Result<ProgramOutput, String> {
+        let timeout = unit.service.as_ref().map_or_default(|options| options.timeout);
+        let shell = Program::new("/bin/sh", timeout).arg("-c").arg(script);
+        self.host.run(&shell).await.map_err(|error| error.to_string())
     }
 
     async fn execute(&self, unit: &Unit, line: &str) -> Result<(), String> {
@@ -136,18 +155,23 @@ impl LocalChecker {
                 };
             }
             Some(ContainerCheck::Command { container, words }) => {
-                let ended = self.containers.docker.exec(&container, &words).await;
-                ended.map(|it| (Some(it.code), it.errors)).map_err(|error| chain(&error))
+                self.in_container(&container, &words).await
             }
-            None => {
-                let timeout = unit.service.as_ref().map_or_default(|options| options.timeout);
-                let shell = Program::new("/bin/sh", timeout).arg("-c");
-                let ended = self.host.run(&shell.arg(format!("{UNPROTECTED}; {line}"))).await;
-                ended.map(|it| (it.code, it.errors)).map_err(|error| error.to_string())
+            Some(ContainerCheck::Expanded { container, script }) => {
+                match self.in_shell(unit, &script).await {
+                    Ok(ProgramOutput { code: Some(0), output, .. }) => {
+                        let output = String::from_utf8_lossy(&output);
+                        let words: Vec<_> =
+                            output.split_terminator('\0').map(str::to_owned).collect();
+                        self.in_container(&container, &words).await
+                    }
+                    failed => failed,
+                }
             }
+            None => self.in_shell(unit, &format!("{UNPROTECTED}; {line}")).await,
         };
 
-        let (code, errors) = ended.map_err(|why| format!("`{line}`: {why}"))?;
+        let ProgramOutput { code, errors, .. } = ended.map_err(|why| format!("`{line}`: {why}"))?;
         let ending = match code {
             Some(0) => return Ok(()),
             Some(code) => format!("status {code}"),
@@ -170,7 +194,7 @@ mod tests {
     use base::net::MemoryNet;
     use base::tasks::Tasks;
     use fleet_api::wire::UnitFile;
-    use fleet_api::wire::container_check::{in_container, with_image};
+    use fleet_api::wire::container_check::{in_container, with_image, with_variables};
 
     #[tokio::test]
     async fn each_kind_passes_and_fails() {
@@ -235,11 +259,18 @@ mod tests {
         let _server = net.bind(&Address::Tcp(([10, 42, 7, 2], 80).into())).await.unwrap();
 
         let checker = LocalChecker::new(net, Arc::new(Linux::default()));
-        let unit = Unit::new("a.service".parse().unwrap(), Arc::default());
+        let file = UnitFile::parse("[X-Service]\nHealthTimeout=1min").unwrap();
+        let unit = Unit::new("a.service".parse().unwrap(), Arc::new(file));
         let run = async |line| checker.run(&unit, &Check::Exec(line), None).await;
         let failure = run(in_container("a", &["test 'a b'".to_owned()])).await.unwrap_err();
         assert!(failure.ends_with("ended with status 3: no"), "{failure}");
         assert_eq!(run(with_image("a", None, "80")).await, Ok(()));
+
+        let values = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&values, "WORD='a b'").unwrap();
+        let call = in_container("a", &[r#"test "$WORD""#.to_owned()]);
+        let failure = run(with_variables(values.path().to_str().unwrap(), &call)).await;
+        assert!(failure.unwrap_err().ends_with("ended with status 3: no"));
         assert_eq!(
             run(with_image("a", None, "81")).await.unwrap_err(),
             "port 81: connection refused"

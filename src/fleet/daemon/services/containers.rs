@@ -52,7 +52,7 @@ struct Answers {
 
 #[derive(Debug)]
 pub struct Containers {
-    pub docker: Docker,
+    docker: Docker,
     answers: Mutex<Answers>,
     /// Signals that Docker runs, and that its events would save questions. A request for them would start it.
     wanted: Notify,

@@ -13,6 +13,7 @@ pub mod containers;
 pub mod deployed;
 pub mod directory;
 pub mod dns;
+mod execs;
 pub mod forwarding;
 pub mod global_rollout;
 pub mod health;
