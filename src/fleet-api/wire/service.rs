@@ -47,7 +47,7 @@ pub const TIME_MAX: Duration = Duration::from_hours(1);
 pub const RUN_TIME_MAX: Duration = Duration::from_hours(24);
 
 /// Shortest interval and timeout of a check.
-const CHECK_TIME_MIN: Duration = Duration::from_millis(100);
+pub const CHECK_TIME_MIN: Duration = Duration::from_millis(100);
 
 /// Longest time for which a leaving instance waits for the requests of load balancers.
 pub const REQUESTS_TIME_MAX: Duration = Duration::from_mins(1);

@@ -7,15 +7,28 @@ use crate::compose::draft::{Context, Draft, Network};
 use crate::compose::tree::{Item, Value};
 use crate::compose::{Note, Notes};
 use fleet_api::wire::container_check::{IMAGE_FAILS, in_container, with_image};
-use fleet_api::wire::service::{SECTION, TIME_MAX};
+use fleet_api::wire::service::{CHECK_TIME_MIN, RUN_TIME_MAX, SECTION, TIME_MAX};
 use fleet_api::wire::stack::CONTAINER;
 use fleet_api::wire::words::{check_word, word};
 
 /// Interval of [`with_image`], for which an older daemon starts two programs.
 const WITH_IMAGE_INTERVAL: &str = "5s";
 
+/// Docker's defaults for `interval` and `timeout`, and for `retries`.
+const CHECK_TIME: Duration = Duration::from_secs(30);
+const RETRIES: u32 = 3;
+/// Least timeout. Unlike Docker's, it includes the start of the command.
+const TIMEOUT_MIN: Duration = Duration::from_secs(1);
+/// Least time in which a started container must begin to pass.
+const WITHIN_MIN: Duration = Duration::from_mins(5);
+
 /// Adds `healthcheck`.
-pub(super) fn add(draft: &mut Draft, context: &Context<'_>, check: &Item) -> Result<(), Note> {
+pub(super) fn add(
+    draft: &mut Draft,
+    context: &Context<'_>,
+    check: &Item,
+    notes: &mut Notes,
+) -> Result<(), Note> {
     check.only(&[
         "test",
         "interval",
@@ -39,6 +52,7 @@ pub(super) fn add(draft: &mut Draft, context: &Context<'_>, check: &Item) -> Res
             for (key, item) in
                 check.entries()?.into_iter().filter(|(key, _)| !["disable", "test"].contains(key))
             {
+                if key == "retries" { retries(check).map(drop) } else { item.time().map(drop) }?;
                 draft.flag(&format!("--health-{}", key.replace('_', "-")), item.text()?);
             }
             return Ok(());
@@ -57,19 +71,53 @@ pub(super) fn add(draft: &mut Draft, context: &Context<'_>, check: &Item) -> Res
     };
     let command: Vec<_> = command.into_iter().map(word).collect();
     draft.set("HealthCheck", format_args!("exec:{}", in_container(CONTAINER, &command)));
-    let of = |key, default| check.get(key).map_or(Ok(Duration::from_secs(default)), Item::time);
-    let (interval, timeout, start) =
-        (of("interval", 30)?, of("timeout", 30)?, of("start_period", 0)?);
-    let retries = check.text_of("retries")?.unwrap_or("3").parse::<u32>();
-    let retries = retries.map_err(|_| check.note("`retries` is a number"))?.max(1);
-    let within = start.saturating_add(interval.saturating_mul(retries)).max(Duration::from_mins(5));
-    for (key, time) in
-        [("HealthInterval", interval), ("HealthTimeout", timeout), ("HealthyWithin", within)]
-    {
-        draft.set(key, format_args!("{}s", time.min(TIME_MAX).as_secs().max(1)));
+
+    let (exact, rounded) = (times(check, Edition::Present)?, times(check, Edition::Second)?);
+    draft.has_exact_times = exact != rounded;
+    for (key, value) in if context.edition == Edition::Present { exact } else { rounded } {
+        draft.set(key, value);
     }
-    draft.set("HealthFailures", retries);
+
+    let too_long = |key| check.get(key).filter(|item| item.time().is_ok_and(|it| it > TIME_MAX));
+    for item in ["interval", "timeout"].into_iter().filter_map(too_long) {
+        notes.warn(item.note("it counts as `1h`, which is the limit"));
+    }
     Ok(())
+}
+
+fn retries(check: &Item) -> Result<u32, Note> {
+    let text = check.text_of("retries")?;
+    text.map_or(Ok(RETRIES), str::parse).map_err(|_| check.note("`retries` is a number"))
+}
+
+/// Returns the keys of `[X-Service]` that time a check. Zero stands for the default, as in Docker. The earlier editions
+/// take it for one, and round down to seconds.
+fn times(check: &Item, edition: Edition) -> Result<[(&'static str, String); 4], Note> {
+    let is_exact = edition == Edition::Present;
+    let of = |key, default| {
+        let time = check.get(key).map_or(Ok(default), Item::time)?;
+        Ok::<_, Note>(if is_exact && time.is_zero() { default } else { time })
+    };
+    let text = |time: Duration| match time.max(CHECK_TIME_MIN) {
+        time if is_exact && time.subsec_millis() > 0 => format!("{}ms", time.as_millis()),
+        time => format!("{}s", time.as_secs().max(1)),
+    };
+
+    let (interval, timeout) = (of("interval", CHECK_TIME)?, of("timeout", CHECK_TIME)?);
+    let retries = match retries(check)? {
+        0 if is_exact => RETRIES,
+        count => count.max(1),
+    };
+    let start = of("start_period", Duration::ZERO)?;
+    let within_max = if is_exact { start.clamp(TIME_MAX, RUN_TIME_MAX) } else { TIME_MAX };
+    let within = start.saturating_add(interval.saturating_mul(retries));
+
+    Ok([
+        ("HealthInterval", text(interval.min(TIME_MAX))),
+        ("HealthTimeout", text(timeout.clamp(TIMEOUT_MIN, TIME_MAX))),
+        ("HealthyWithin", text(within.clamp(WITHIN_MIN, within_max))),
+        ("HealthFailures", retries.to_string()),
+    ])
 }
 
 /// Gives a service with a port and without a check that of the port, beside that of its image.

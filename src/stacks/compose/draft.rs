@@ -176,6 +176,8 @@ pub(super) struct Draft {
     pub(super) outer_secrets: BTreeSet<String>,
     pub(super) has_private_values: bool,
     pub(super) private: Private,
+    /// `true` if the second edition gives its check other times.
+    pub(super) has_exact_times: bool,
     /// Effects that the first edition lacks, each as a clause.
     pub(super) improvements: BTreeSet<&'static str>,
 }
@@ -187,6 +189,8 @@ pub(super) struct Finished<'a> {
     pub(super) directories: Vec<Directory>,
     /// `true` if private values have left its unit.
     pub(super) hides: bool,
+    /// `true` if its unit is another one in the second edition.
+    pub(super) differs_from_second: bool,
     /// Its place.
     pub(super) item: &'a Item,
 }
@@ -325,6 +329,7 @@ impl Draft {
             improvements: self.improvements,
             directories: self.directories,
             hides: self.private.has_moved,
+            differs_from_second: self.private.has_moved || self.has_exact_times,
             item,
         })
     }

@@ -99,7 +99,7 @@ fn read_key(
     match key {
         "deploy" => deploy(draft, item, notes)?,
         "expose" => ports::expose(draft, item)?,
-        "healthcheck" => checks::add(draft, context, item)?,
+        "healthcheck" => checks::add(draft, context, item, notes)?,
         "ports" => item.list().iter().try_for_each(|port| ports::publish(draft, port, notes))?,
         "pull_policy" => item.text()?.clone_into(&mut draft.pull_policy),
         "scale" => draft.set("Instances", item.text()?),

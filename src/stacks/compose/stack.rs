@@ -129,7 +129,10 @@ fn fill(
         first.into_iter().map(|it| (it.service.key, it.service.file)).collect();
     let present = read_all(&context, &active, &inactive, notes)?;
     let mut second = BTreeMap::new();
-    if present.iter().any(|it| it.hides && context.deployed(&it.service.key).is_some()) {
+    if present
+        .iter()
+        .any(|it| it.differs_from_second && context.deployed(&it.service.key).is_some())
+    {
         let context = Context { edition: Edition::Second, ..context };
         let all = read_all(&context, &active, &inactive, &mut Notes::default())?;
         second.extend(all.into_iter().map(|it| (it.service.key.clone(), it)));

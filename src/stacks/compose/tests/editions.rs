@@ -122,6 +122,33 @@ fn pace_of_updates_comes_with_the_next_change() {
 }
 
 #[test]
+fn exact_times_of_a_check_come_with_the_next_change() {
+    let exact =
+        "healthcheck: {test: a, interval: 0s, timeout: 1900ms, retries: 0, start_period: 2h}";
+    let rounded = "healthcheck: {test: a, interval: 1s, timeout: 1s, retries: 1, start_period: 1h}";
+    let deployed = one(Request::default(), rounded);
+
+    let kept = one(after(&deployed), exact);
+    assert_eq!(texts(&kept), texts(&deployed));
+    has_all(&said(&kept), &["its check has whole seconds"]);
+
+    let changed = one(after(&deployed), &format!("{exact}, labels: [a=b]"));
+    has_all(
+        &texts(&changed)[0],
+        &["Interval=30s\n", "Timeout=1900ms\n", "Within=7200s\n", "Failures=3\n"],
+    );
+}
+
+#[test]
+fn time_of_a_check_that_cannot_hold_is_named() {
+    let with = |keys| one(Request::default(), &format!("healthcheck: {{{keys}}}"));
+    has_all(&said(&with("test: a, interval: 6h")), &["it counts as `1h`"]);
+
+    let refusals = with("interval: banana").notes.refusals;
+    has_all(&format!("{refusals:?}"), &["it must be a time"]);
+}
+
+#[test]
 fn stamp_stays_until_another_one_is_given() {
     let pulled = one(Request { stamp: Some("then".to_owned()), ..Request::default() }, "");
     has_all(&texts(&pulled)[0], &["X-Pulled=then\n", "docker pull -q a\n"]);
