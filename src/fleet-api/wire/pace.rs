@@ -16,8 +16,8 @@ pub struct Pace {
     pub parallelism: Option<usize>,
     /// Time between two batches.
     pub delay: Duration,
-    /// Time for which a new instance is watched, unless the unit has `HealthyAfter=`.
-    pub monitor: Option<Duration>,
+    /// Time after the last batch in which a failure still ends the update.
+    pub monitor: Duration,
 }
 
 impl Pace {
@@ -40,7 +40,7 @@ impl Pace {
         Ok(Self {
             parallelism: parallelism.transpose()?,
             delay: time_of(DELAY_KEY)?.unwrap_or_default(),
-            monitor: time_of(MONITOR_KEY)?,
+            monitor: time_of(MONITOR_KEY)?.unwrap_or_default(),
         })
     }
 }

@@ -232,7 +232,6 @@ impl ServiceOptions {
         let keeps_state = state.is_some_and(|list| !list.is_empty());
         let (clean_exit, pace) = (CleanExit::of(file), Pace::read(file)?);
         let mut options = Self { keeps_state, clean_exit, pace, ..Self::default() };
-        options.healthy_after = pace.monitor.unwrap_or(options.healthy_after);
         for line in lines {
             if line.section != SECTION {
                 return Err(BadOption::Section(line.section.clone()));
@@ -399,7 +398,8 @@ impl ServiceOptions {
     pub fn progress_timeout(&self) -> Duration {
         let requests = if self.is_routed() { REQUESTS_TIME_MAX } else { Duration::ZERO };
         let stop = self.stop_after + requests + Duration::from_secs(100);
-        self.healthy_within.max(self.start_grace) + self.healthy_after + stop + self.pace.delay
+        let pause = self.pace.delay.max(self.pace.monitor);
+        self.healthy_within.max(self.start_grace) + self.healthy_after + stop + pause
     }
 }
 

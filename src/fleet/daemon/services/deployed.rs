@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use crate::daemon::job::Unit;
 use fleet_api::wire::image::Pin;
+use fleet_api::wire::pace::Pace;
 use fleet_api::wire::service_record::{RUN, ServiceRecord};
 use fleet_api::wire::{ServiceOptions, UnitFile, UnitHash, UnitName};
 
@@ -41,6 +42,20 @@ impl Service {
     /// Returns the options of [`Self::latest`].
     pub fn options(&self) -> ServiceOptions {
         self.latest().and_then(|unit| unit.service.as_deref().cloned()).unwrap_or_default()
+    }
+
+    /// Returns the pace of its deploy. A first deploy and a rollback have no pauses.
+    pub fn pace(&self) -> Pace {
+        let pace = self.options().pace;
+        let versions = self.record.next().zip(self.record.stable());
+        let is_update = versions.is_some_and(|(next, stable)| next.number > stable.number);
+        if is_update { pace } else { Pace { parallelism: pace.parallelism, ..Pace::default() } }
+    }
+
+    /// Returns `true` once the texts of its stable and its next version have arrived.
+    pub fn has_texts(&self) -> bool {
+        let mut named = self.record.next().into_iter().chain(self.record.stable());
+        named.all(|version| self.units.contains_key(&version.hash))
     }
 
     /// Returns the `Names=` of the versions that run, or are about to.

@@ -66,13 +66,15 @@ pub fn next(
         let stop = is_first.then_some(Order::SetState(name, JobState::Inactive));
         return [failure].into_iter().chain(stop).collect();
     }
+
+    let (calm, pace) = (stalled(1), service.pace());
     match cluster.machines().keys().filter(|id| !is_first && **id > rollout.up_to).find(suits) {
         _ if matches!(rollout.hold, Some(Hold::Canary(count)) if new.len() >= count as usize) => {
             Vec::new()
         }
-        Some(_) if !new.is_empty() && stalled(1) < options.pace.delay => Vec::new(),
+        Some(_) if !new.is_empty() && calm < pace.delay => Vec::new(),
         Some(id) => vec![mark(id)],
-        None if rollout.hold.is_some() => Vec::new(),
+        None if rollout.hold.is_some() || calm < pace.monitor => Vec::new(),
         None => vec![edit(service, ServiceRecord::finish)],
     }
 }

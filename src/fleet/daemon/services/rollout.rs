@@ -196,7 +196,8 @@ impl<'a> Step<'a, '_> {
         let has_all = survey.missing.is_empty() || is_short;
         if awaited.is_none() && has_all && survey.surplus.is_empty() && !survey.is_stopping() {
             let is_done = rollout.hold.is_none()
-                && new().all(|member| member.condition != Condition::Standby);
+                && new().all(|member| member.condition != Condition::Standby)
+                && (up == 0 || stalled >= service.pace().monitor);
             return is_done.then(|| edit(service, ServiceRecord::finish));
         }
         (stalled >= options.progress_timeout()).then(|| {
@@ -265,7 +266,7 @@ impl<'a> Step<'a, '_> {
 
     /// Returns `true` during the delay between two batches.
     fn pauses(&self) -> bool {
-        self.up > 0 && self.stalled < self.service.options().pace.delay
+        self.up > 0 && self.stalled < self.service.pace().delay
     }
 
     /// Gives the next outdated instance the wanted version on its machine. Returns `None` if it is to be replaced by

@@ -139,7 +139,28 @@ async fn update_config_sets_size_delay_and_time_of_watching() {
     assert!((90..120).contains(&course.replaced_after.as_secs()), "{course:?}");
 
     let course = healthy_update(6, "[Unit]\nX-UpdateParallelism=0\nX-UpdateMonitor=1min").await;
-    assert_eq!((&course.batches[..], course.took.as_secs() / 60), (&[1, 5][..], 2), "{course:?}");
+    assert_eq!((&course.batches[..], course.took.as_secs() / 60), (&[1, 5][..], 1), "{course:?}");
+    assert!(course.replaced_after < PROOF * 2, "clients do not wait for it: {course:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_crash_within_the_time_of_watching_is_rolled_back() {
+    let more = "HealthyAfter=1s\n[Unit]\nX-UpdateMonitor=1min";
+    let (_cluster, nodes) = deployed(2, more).await;
+    let course = update(&nodes, &web(&nodes[0], 2, "new", more), |_| PROOF * 4).await;
+    assert_eq!((course.exit, with_check(&nodes, "old").len()), (1, 2), "{course:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn pauses_hold_up_neither_a_first_deploy_nor_a_rollback() {
+    let (began, more) = (Instant::now(), "[Unit]\nX-UpdateDelay=2min\nX-UpdateMonitor=2min");
+    let (_cluster, nodes) = deployed(3, more).await;
+    assert!(began.elapsed() < Duration::from_mins(1));
+    succeeds(&nodes[0], &web(&nodes[0], 3, "new", "")).await;
+
+    let began = Instant::now();
+    succeeds(&nodes[0], "rollback web").await;
+    assert_eq!((began.elapsed().as_secs() / 60, with_check(&nodes, "old").len()), (0, 3));
 }
 
 #[tokio::test(start_paused = true)]
