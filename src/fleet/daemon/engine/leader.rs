@@ -25,7 +25,7 @@ use crate::daemon::engine::schedule::{AbsentMachines, Decision, decide};
 use crate::daemon::job::Unit;
 use crate::daemon::registry::RegistryClient;
 use crate::daemon::services::rollout::Rollouts;
-use crate::daemon::services::{Service, runs};
+use crate::daemon::services::{Service, removal, runs};
 use crate::daemon::stacks::rollout::StackRollouts;
 use crate::daemon::view::{ClusterView, pause_after_round};
 use base::clock::Clock;
@@ -195,6 +195,17 @@ impl Engine {
         if self.idle_revision == Some(cluster.revision()) {
             return Step::default();
         }
+
+        let has_absent =
+            cluster.index().scheduled.keys().any(|id| !cluster.machines().contains_key(id));
+        if has_absent && absent == AbsentMachines::Dead {
+            let mut orders = removal::of_replaced_losses(cluster);
+            if !orders.is_empty() {
+                orders.truncate(DECISIONS_MAX);
+                return Step { orders, decisions: Vec::new() };
+            }
+        }
+
         let mut decisions = decide(cluster, absent, self.checked_revision);
         let is_checked = absent == AbsentMachines::Dead
             && decisions.iter().all(|decision| matches!(decision, Decision::Schedule { .. }));
@@ -207,7 +218,7 @@ impl Engine {
             return Step { orders: Vec::new(), decisions };
         }
         // Machines that are on their way back would look like failures.
-        if cluster.index().scheduled.keys().any(|id| !cluster.machines().contains_key(id)) {
+        if has_absent {
             return Step::default();
         }
         let mut orders = self.stacks.next(cluster);

@@ -23,6 +23,7 @@ pub mod monitor;
 pub mod placing;
 mod refusal;
 pub mod releases;
+pub mod removal;
 pub mod rollout;
 pub mod runs;
 pub mod steady;

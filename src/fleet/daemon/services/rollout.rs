@@ -23,6 +23,7 @@ use crate::daemon::job::Unit;
 use crate::daemon::placements::Placements;
 use crate::daemon::services::batches::Batches;
 use crate::daemon::services::placing::{Placer, free_numbers, group};
+use crate::daemon::services::removal::removal;
 use crate::daemon::services::survey::{self, Member, Survey};
 use crate::daemon::services::{Service, global_rollout};
 use fleet_api::wire::ServiceOptions;
@@ -58,12 +59,8 @@ impl Rollouts {
         let known = std::mem::take(&mut self.progress);
         let mut orders = Vec::new();
         let mut placements = None;
-        for service in cluster.services().all() {
+        for service in cluster.services().all().filter(|service| service.has_texts()) {
             let Some(job) = cluster.job(service.name.as_str()) else { continue };
-            let mut named = service.record.next().into_iter().chain(service.record.stable());
-            if named.any(|version| !service.units.contains_key(&version.hash)) {
-                continue;
-            }
             if let Some(unit) =
                 service.stable().or(service.next()).filter(|unit| job.hash != Some(unit.hash))
             {
@@ -353,19 +350,7 @@ impl<'a> Step<'a, '_> {
         let spare = surplus.iter().rev().enumerate().filter(goes);
         let lacking = serving.saturating_sub(counted + surplus.len());
         let spare = spare.map(|(_, member)| member).chain(silent.iter().skip(lacking));
-        spare.flat_map(|it| self.removal(it)).collect()
-    }
-
-    fn removal(&self, member: &Member<'_>) -> Vec<Order> {
-        let number = member.unit.name.number().unwrap_or_default();
-        let companions = survey::companions(self.cluster, &self.service.name).into_iter();
-        let names = companions
-            .map(|template| template.name.with_instance(number))
-            .chain([member.unit.name.clone()]);
-        names
-            .filter(|name| self.cluster.job(name.as_str()).is_some())
-            .map(|name| Order::Destroy(name.to_string()))
-            .collect()
+        spare.flat_map(|it| removal(self.cluster, self.service, it)).collect()
     }
 
     /// Gives each instance its companions. The scheduler puts them on its machine.
@@ -420,7 +405,7 @@ impl<'a> Step<'a, '_> {
         if let Some(machine) = self.placer().place(template, number, is_wanted) {
             // Another instance would run beside the old one. A fence does not prevent that: it has a lease of its own.
             return if template.requirements.fence || template.is(|options| options.stops_first) {
-                self.removal(old)
+                removal(self.cluster, self.service, old)
             } else {
                 vec![create(template, number, machine)]
             };
@@ -439,7 +424,7 @@ impl<'a> Step<'a, '_> {
             candidates.find(|old| placements.accepts_instead(&group, old.unit, old.machine));
         let Some(victim) = victim else { return Vec::new() };
         tracing::debug!(unit = %victim.unit.name, healthy, "no spare capacity; old instance stops first");
-        self.removal(victim)
+        removal(self.cluster, self.service, victim)
     }
 
     fn placer(&mut self) -> Placer<'a, '_> {

@@ -31,6 +31,20 @@ async fn silent_instance_is_replaced_and_the_surplus_goes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn slow_replacement_outlasts_the_registration_of_the_lost_machine() {
+    let (cluster, mut nodes) = deployed("HealthyAfter=1min").await;
+    nodes.pop().unwrap().daemon.halt().await;
+    cluster.checks.set_silent(Some("10.0.0.3"));
+    cluster.wait("a replacement", || all_running(&nodes).len() == 3).await;
+
+    let state = || nodes.iter().map(|node| (node.running(), node.calls("start")));
+    let before: Vec<_> = state().collect();
+    tokio::time::sleep(Duration::from_mins(2)).await;
+    assert_eq!(Vec::from_iter(state()), before);
+    assert_eq!(nodes[0].daemon.api().view().read(|seen| seen.machines().len()), 2);
+}
+
+#[tokio::test(start_paused = true)]
 async fn silent_instance_stays_and_is_named_while_no_other_fits() {
     let (cluster, nodes) = deployed("Port=80").await;
     cluster.checks.set_silent(Some("10.0.0.3"));
