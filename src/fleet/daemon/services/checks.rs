@@ -13,7 +13,7 @@ use crate::daemon::services::containers::Containers;
 use crate::daemon::services::execs::Execs;
 use crate::daemon::services::losses;
 use base::clock::{Clock as _, SystemClock};
-use base::docker::Docker;
+use base::docker::{Docker, DockerError, Ended};
 use base::exit::chain;
 use base::host::{Host, Program, ProgramOutput};
 use base::http::client::{HttpClient, Request};
@@ -61,6 +61,28 @@ pub struct LocalChecker {
     host: Arc<dyn Host>,
     containers: Containers,
     execs: Execs,
+}
+
+/// Failed command of a check.
+#[derive(Debug, thiserror::Error)]
+enum CommandFailure {
+    #[error(transparent)]
+    Docker(#[from] DockerError),
+    #[error(transparent)]
+    Shell(#[from] std::io::Error),
+    #[error(
+        "ended with {}{}",
+        code.map_or("a signal".to_owned(), |code| format!("status {code}")),
+        last_line.as_ref().map_or_default(|line| format!(": {line}"))
+    )]
+    Ended { code: Option<i32>, last_line: Option<String> },
+}
+
+impl CommandFailure {
+    fn check(code: Option<i32>, errors: &[u8]) -> Result<(), Self> {
+        let last_line = String::from_utf8_lossy(errors).trim().lines().last().map(str::to_owned);
+        if code == Some(0) { Ok(()) } else { Err(Self::Ended { code, last_line }) }
+    }
 }
 
 /// Command by which a check gives up the daemon's protection from the OOM killer.
@@ -133,15 +155,17 @@ impl LocalChecker {
         connected.map(drop).map_err(|error| format!("port {port}: {error}"))
     }
 
-    async fn in_container(&self, name: &str, words: &[String]) -> Result<ProgramOutput, String> {
-        let ended = self.execs.run(name, words).await.map_err(|error| chain(&error))?;
-        Ok(ProgramOutput { code: Some(ended.code), output: Vec::new(), errors: ended.errors })
+    async fn in_container(&self, name: &str, words: &[String]) -> Result<(), CommandFailure> {
+        let Ended { code, errors } = self.execs.run(name, words).await?;
+        CommandFailure::check(Some(code), &errors)
     }
 
-    async fn in_shell(&self, unit: &Unit, script: &str) -> Result<ProgramOutput, String> {
+    /// Returns the output.
+    async fn in_shell(&self, unit: &Unit, script: &str) -> Result<Vec<u8>, CommandFailure> {
         let timeout = unit.service.as_ref().map_or_default(|options| options.timeout);
         let shell = Program::new("/bin/sh", timeout).arg("-c").arg(script);
-        self.host.run(&shell).await.map_err(|error| error.to_string())
+        let ProgramOutput { code, output, errors } = self.host.run(&shell).await?;
+        CommandFailure::check(code, &errors).map(|()| output)
     }
 
     async fn execute(&self, unit: &Unit, line: &str) -> Result<(), String> {
@@ -159,27 +183,22 @@ impl LocalChecker {
             }
             Some(ContainerCheck::Expanded { container, script }) => {
                 match self.in_shell(unit, &script).await {
-                    Ok(ProgramOutput { code: Some(0), output, .. }) => {
+                    Ok(output) => {
                         let output = String::from_utf8_lossy(&output);
                         let words: Vec<_> =
                             output.split_terminator('\0').map(str::to_owned).collect();
                         self.in_container(&container, &words).await
                     }
-                    failed => failed,
+                    Err(failure) => Err(failure),
                 }
             }
-            None => self.in_shell(unit, &format!("{UNPROTECTED}; {line}")).await,
+            None => self.in_shell(unit, &format!("{UNPROTECTED}; {line}")).await.map(drop),
         };
 
-        let ProgramOutput { code, errors, .. } = ended.map_err(|why| format!("`{line}`: {why}"))?;
-        let ending = match code {
-            Some(0) => return Ok(()),
-            Some(code) => format!("status {code}"),
-            None => "a signal".to_owned(),
-        };
-        let errors = String::from_utf8_lossy(&errors);
-        let said = errors.trim().lines().last().map_or_default(|last| format!(": {last}"));
-        Err(format!("`{line}` ended with {ending}{said}"))
+        ended.map_err(|failure| {
+            let colon = if matches!(failure, CommandFailure::Ended { .. }) { "" } else { ":" };
+            format!("`{line}`{colon} {}", chain(&failure))
+        })
     }
 }
 

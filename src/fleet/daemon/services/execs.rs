@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process_group};
-use tokio::sync::Notify;
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use base::docker::{Docker, DockerError, Ended};
@@ -19,8 +19,8 @@ const ABANDONED_MAX: usize = 4096;
 pub(super) struct Execs {
     docker: Docker,
     /// Ids of the commands for which nobody waits any more.
-    abandoned: Mutex<Vec<String>>,
-    has_abandoned: Notify,
+    abandoned: mpsc::Sender<String>,
+    to_kill: Mutex<Option<mpsc::Receiver<String>>>,
 }
 
 /// Command under way. It counts as abandoned if this is dropped with an id.
@@ -31,18 +31,16 @@ struct Running<'a> {
 
 impl Drop for Running<'_> {
     fn drop(&mut self) {
-        let Some(id) = self.id.take() else { return };
-        let mut abandoned = self.execs.abandoned.lock();
-        if abandoned.len() < ABANDONED_MAX {
-            abandoned.push(id);
-            self.execs.has_abandoned.notify_one();
+        if let Some(id) = self.id.take() {
+            self.execs.abandoned.try_send(id).ok();
         }
     }
 }
 
 impl Execs {
     pub(super) fn new(docker: Docker) -> Self {
-        Self { docker, abandoned: Mutex::default(), has_abandoned: Notify::new() }
+        let (abandoned, to_kill) = mpsc::channel(ABANDONED_MAX);
+        Self { docker, abandoned, to_kill: Mutex::new(Some(to_kill)) }
     }
 
     /// Runs a command, and waits for its end. The caller sets the timeout.
@@ -61,12 +59,9 @@ impl Execs {
 
     /// Kills the abandoned commands. Never returns.
     pub(super) async fn kill_abandoned(&self) {
-        loop {
-            self.has_abandoned.notified().await;
-            let abandoned = std::mem::take(&mut *self.abandoned.lock());
-            for id in abandoned {
-                self.kill(&id).await;
-            }
+        let mut to_kill = self.to_kill.lock().take().expect("one task calls this");
+        while let Some(id) = to_kill.recv().await {
+            self.kill(&id).await;
         }
     }
 
@@ -92,6 +87,7 @@ mod tests {
 
     use axum::Router;
     use axum::routing::{get, post};
+    use tokio::sync::Notify;
 
     use super::*;
     use base::http::listen;

@@ -67,7 +67,8 @@ pub fn next(
         return [failure].into_iter().chain(stop).collect();
     }
 
-    let (calm, pace) = (stalled(1), service.pace());
+    let calm = stalled(1);
+    let pace = service.pace();
     match cluster.machines().keys().filter(|id| !is_first && **id > rollout.up_to).find(suits) {
         _ if matches!(rollout.hold, Some(Hold::Canary(count)) if new.len() >= count as usize) => {
             Vec::new()
