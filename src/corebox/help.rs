@@ -7,7 +7,7 @@ use clap::Command;
 const GROUPS: [(&str, &str); 8] = [
     (
         "Run an application, by default that of the Compose file in this directory",
-        "deploy ps logs exec run stop start restart scale rollback promote history why destroy",
+        "deploy ps logs exec run cp proxy stop start restart scale rollback promote history why destroy",
     ),
     ("Keep its data and secrets", "data env secret login backups"),
     ("Watch a cluster", "status events dashboard exporter"),

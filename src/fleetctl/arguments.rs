@@ -6,6 +6,7 @@ use clap::{Arg, ArgAction, ArgMatches};
 use serde::{Deserialize, Serialize};
 
 use crate::columns::{FieldsError, Ids, Legend};
+use crate::services::copying::BadPaths;
 use base::cli::output::Format;
 use base::exit::Hint;
 use base::go;
@@ -75,6 +76,8 @@ pub(crate) enum ArgumentError {
     NoSocket,
     #[error(transparent)]
     Fields(#[from] FieldsError),
+    #[error(transparent)]
+    Paths(#[from] BadPaths),
 }
 
 impl Hint for ArgumentError {

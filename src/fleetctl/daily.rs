@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::io::IsTerminal as _;
 use std::path::Path;
+use std::str::FromStr as _;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
@@ -11,6 +12,8 @@ use crate::carry_out;
 use crate::command_line::{Invocation, Operation};
 use crate::commands::{self, env_file, no_block, since, stack_name};
 use crate::complete;
+use crate::services::copying::Copying;
+use crate::services::proxy::Ports;
 use crate::settings::Settings;
 use crate::shell::terminal::Tty;
 use crate::stack::compose_files::{Disk, is_compose};
@@ -65,12 +68,31 @@ pub fn commands() -> Vec<Command> {
 
     let on_subjects = [
         verb("ps", "List the instances, with their machines and states")
+            .alias("top")
             .args([switch("all").short('a').help("List those of all stacks"), format_argument()]),
         verb("logs", "Show the logs of all instances, also of replaced ones").args(log_flags()),
         of_fleetctl("exec")
             .about("Run a command in a container that runs")
             .mut_arg("name", |_| service().index(1))
             .mut_arg("words", |words| words.index(2)),
+        Command::new("proxy").about("Lead a port of this computer to one of a service").args([
+            service(),
+            Arg::new("ports")
+                .value_name("[LOCAL:]PORT")
+                .required(true)
+                .value_parser(Ports::from_str)
+                .help("TCP port of the service, and another one on this computer"),
+        ]),
+        Command::new("cp").about("Copy a file or a directory from or to a container").args([
+            Arg::new("source")
+                .value_name("SOURCE")
+                .required(true)
+                .help("A path here, or SERVICE:PATH"),
+            Arg::new("target")
+                .value_name("TARGET")
+                .required(true)
+                .help("The same; just one of the two has a service"),
+        ]),
         Command::new("run")
             .about("Run a command in a new container of a service")
             .arg(service())
@@ -99,7 +121,7 @@ pub fn commands() -> Vec<Command> {
                 .value_name("TARGET")
                 .help("Say whether it reaches a service, MACHINE:PORT, `internet` or `lan`"),
         ),
-        verb("destroy", "Remove services; their data stays").arg(yes()),
+        verb("destroy", "Remove services; their data stays").alias("down").arg(yes()),
     ];
     let others = [
         of_fleetctl("drain"),
@@ -110,7 +132,13 @@ pub fn commands() -> Vec<Command> {
         env::command().mut_subcommands(of_project),
         of_fleetctl("secret"),
     ];
-    [deploy.arg(file)].into_iter().chain(on_subjects.map(of_project)).chain(others).collect()
+    // A deploy always builds, and never stays with the containers.
+    let of_compose = [switch("detach").short('d').hide(true), switch("build").hide(true)];
+    [deploy.alias("up").arg(file).args(of_compose)]
+        .into_iter()
+        .chain(on_subjects.map(of_project))
+        .chain(others)
+        .collect()
 }
 
 /// Adds the flags that decide which stack a Compose file stands for.
@@ -315,6 +343,13 @@ impl Arguments<'_> {
             }
             "history" => Verb::History(format()),
             "exec" => Verb::Exec(words, self.tty()),
+            "proxy" if let Some(ports) = self.matches.get_one("ports") => Verb::Proxy(*ports),
+            "cp" => {
+                let (service, copying) =
+                    Copying::parse(&self.words("source").concat(), &self.words("target").concat())?;
+                name = Some(service);
+                Verb::Copy(copying)
+            }
             "run" => Verb::Run(Box::new(OneOff {
                 words,
                 entrypoint: self.words("entrypoint").pop(),
@@ -403,6 +438,14 @@ mod tests {
 
         let refusal = parse("stop --name staging web.shop").unwrap_err().to_string();
         assert!(refusal.starts_with("`web.shop` is not of the stack staging"), "{refusal}");
+    }
+
+    #[test]
+    fn verbs_of_compose_lead_to_ours() {
+        for (typed, ours) in [("down shop", "destroy shop"), ("top shop", "ps shop")] {
+            assert_eq!(format!("{:?}", invocation(typed)), format!("{:?}", invocation(ours)));
+        }
+        assert!(matches!(parse("up -d --build missing.yaml"), Err(ArgumentError::Project(_))));
     }
 
     #[test]

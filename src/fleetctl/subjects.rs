@@ -6,6 +6,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::arguments::{Replace, WaitLimit};
+use crate::services::copying::Copying;
+use crate::services::proxy::Ports;
 use crate::session::{CommandResult, Session};
 use crate::shell::terminal::Tty;
 use crate::stack::rollback::Rollback;
@@ -52,6 +54,8 @@ pub(crate) enum Verb {
     WhyBlocked(String),
     History(Format),
     Exec(Vec<String>, Tty),
+    Proxy(Ports),
+    Copy(Copying),
     Run(Box<OneOff>),
     Restart,
     Change(ServiceChange, WaitLimit),
@@ -276,6 +280,12 @@ impl Session {
             }
             (Verb::Exec(words, tty), Meant::Service(_) | Meant::Unit(_)) => {
                 self.exec(&name, &words, tty).await
+            }
+            (Verb::Proxy(ports), Meant::Service(_) | Meant::Unit(_)) => {
+                Box::pin(self.proxy(&name, ports)).await
+            }
+            (Verb::Copy(copying), Meant::Service(_) | Meant::Unit(_)) => {
+                Box::pin(self.copy(&name, copying)).await
             }
             (Verb::Run(command), Meant::Service(service)) => {
                 self.run_once(&service, &command).await

@@ -139,6 +139,8 @@ impl Action {
             | Verb::Why(_)
             | Verb::WhyBlocked(_)
             | Verb::Exec(..)
+            | Verb::Proxy(_)
+            | Verb::Copy(_)
             | Verb::Run(_) => return None,
         })
     }

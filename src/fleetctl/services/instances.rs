@@ -27,6 +27,14 @@ for try in $(seq 1200); do frozen $id || break; sleep 0.1; done"#;
 /// Interval between two looks for new instances.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Place of an instance.
+#[derive(Debug)]
+pub(crate) struct Located {
+    pub(crate) unit: String,
+    pub(crate) container: Option<String>,
+    pub(crate) machine: Machine,
+}
+
 impl Session {
     /// Shows the journals of all instances, the replaced ones first, each line behind the name of its instance.
     pub(crate) async fn journal_of_services(
@@ -102,8 +110,8 @@ impl Session {
         }
     }
 
-    /// Runs a command in the container of an instance.
-    pub(crate) async fn exec(&mut self, typed: &str, words: &[String], tty: Tty) -> CommandResult {
+    /// Finds the healthiest instance that a name means.
+    pub(crate) async fn locate(&mut self, typed: &str) -> CommandResult<Located> {
         let short = typed.trim_end_matches(".service");
         let (name, number) = short.split_once('@').unwrap_or((short, ""));
         let service = self.service(name).await?;
@@ -119,17 +127,30 @@ impl Session {
             let of_stack = file.values("Unit", STACK_KEY).next().map(|_| unit.expand(CONTAINER));
             ServiceOptions::read(&unit, &file).ok()??.container.or(of_stack)
         });
-        let container = container.ok_or_else(|| {
-            self.refuse(format_args!(
-                "{} has no `Container=`\nhint: `fleetctl ssh` reaches its machine",
-                instance.unit
-            ))
-        })?;
         let machine = by_id(self.machines().await?).remove(&instance.machine_id);
         let machine = machine.ok_or_else(|| {
             self.refuse(format_args!("The machine of {} is offline", instance.unit))
         })?;
+        Ok(Located { unit: instance.unit.clone(), container, machine })
+    }
 
+    /// The same for an instance that must have a container, whose name it returns.
+    pub(crate) async fn locate_container(
+        &mut self,
+        typed: &str,
+    ) -> CommandResult<(String, Machine)> {
+        let Located { unit, container, machine } = self.locate(typed).await?;
+        let container = container.ok_or_else(|| {
+            self.refuse(format_args!(
+                "{unit} has no `Container=`\nhint: `fleetctl ssh` reaches its machine"
+            ))
+        })?;
+        Ok((container, machine))
+    }
+
+    /// Runs a command in the container of an instance.
+    pub(crate) async fn exec(&mut self, typed: &str, words: &[String], tty: Tty) -> CommandResult {
+        let (container, machine) = self.locate_container(typed).await?;
         let line = exec_line(&container, words, tty);
         let ended = self.shells.attach(&machine, &line, tty, &mut self.output).await;
         succeeded(ended.map_err(|error| self.failed("Unable to SSH to remote host", &error))?)
@@ -140,9 +161,17 @@ impl Session {
 fn exec_line(container: &str, words: &[String], tty: Tty) -> String {
     let terminal = if tty == Tty::On { " -t" } else { "" };
     let words: Vec<_> = words.iter().map(|word| quoted(word)).collect();
-    let container = quoted(container);
-    let wait = format!("sh -c {} - {container} < /dev/null", quoted(AWAIT_THAW));
-    format!("{wait}; sudo docker exec -i{terminal} {container} {}", words.join(" "))
+    format!(
+        "{}; sudo docker exec -i{terminal} {} {}",
+        await_thaw(container),
+        quoted(container),
+        words.join(" ")
+    )
+}
+
+/// Returns the command that waits while a backup pauses a container.
+pub(crate) fn await_thaw(container: &str) -> String {
+    format!("sh -c {} - {} < /dev/null", quoted(AWAIT_THAW), quoted(container))
 }
 
 /// Returns `true` for a service without lasting instances, such as a job. It may have run on any machine.

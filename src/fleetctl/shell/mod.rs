@@ -121,7 +121,8 @@ impl Shells {
         Ok(Exit::Code(connection.run(line, input.unwrap_or(Input::Piped)).await?))
     }
 
-    async fn connect(
+    /// Logs in, also to this machine.
+    pub(crate) async fn connect(
         &self,
         machine: &Machine,
         output: &mut Output,

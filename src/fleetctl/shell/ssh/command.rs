@@ -5,7 +5,7 @@ use std::io;
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
 use russh::{ChannelMsg, ChannelReadHalf};
-use tokio::io::{AsyncWrite, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 
 use crate::shell::ssh::{Connection, SshError};
 
@@ -60,19 +60,45 @@ impl Connection {
         };
         tokio::select! {
             biased;
-            status = receive(reader) => status,
+            status = receive(reader, tokio::io::stdout(), tokio::io::stderr()) => status,
             ((), (), never) = futures_util::future::join3(send, resize, std::future::pending()) => never,
+        }
+    }
+
+    /// Runs a command line with streams of the caller. Returns the exit status.
+    pub(crate) async fn pipe(
+        &self,
+        line: &str,
+        input: impl AsyncRead + Unpin,
+        (output, errors): (impl AsyncWrite + Unpin, impl AsyncWrite + Unpin),
+    ) -> Result<u8, SshError> {
+        let (reader, writer) = self.handle.channel_open_session().await?.split();
+        writer.exec(true, line).await?;
+
+        let send = async {
+            writer.data(input).await.ok();
+            writer.eof().await.ok();
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            status = receive(reader, output, errors) => status,
+            never = send => never,
         }
     }
 }
 
-async fn receive(mut reader: ChannelReadHalf) -> Result<u8, SshError> {
+async fn receive(
+    mut reader: ChannelReadHalf,
+    mut output: impl AsyncWrite + Unpin,
+    mut errors: impl AsyncWrite + Unpin,
+) -> Result<u8, SshError> {
     let mut status = None;
     while let Some(message) = reader.wait().await {
         #[expect(clippy::wildcard_enum_match_arm, reason = "the others are for servers")]
         let written = match message {
-            ChannelMsg::Data { data } => write(tokio::io::stdout(), &data).await,
-            ChannelMsg::ExtendedData { data, .. } => write(tokio::io::stderr(), &data).await,
+            ChannelMsg::Data { data } => write(&mut output, &data).await,
+            ChannelMsg::ExtendedData { data, .. } => write(&mut errors, &data).await,
             ChannelMsg::ExitStatus { exit_status } => {
                 status = Some(u8::try_from(exit_status).unwrap_or(u8::MAX));
                 continue;
