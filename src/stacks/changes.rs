@@ -8,11 +8,11 @@ use crate::cluster::Cluster;
 use crate::compose::{self, is_secret_of};
 use crate::error::Result;
 use crate::gather::Facts;
+use crate::routes;
 use crate::state::{data_of, options_of};
 use fleet_api::wire::stack_api::History;
 use fleet_api::wire::unit_file::FLEET_SECTION;
 use fleet_api::wire::{UnitFile, built, image};
-use rpc::balancers::Frontend;
 
 /// Digits of a digest in a line.
 const DIGEST_DIGITS: usize = 12;
@@ -222,35 +222,17 @@ fn compare(
         change("image", &old_image, &new_image),
         changed_names("variables", &before, &after),
         changed_names("secrets", &files(&old_secrets, old), &files(&new_secrets, new)),
-        change("route", &old_route.route, &new_route.route),
-        change("logins", &users(&old_route), &users(&new_route)).or_else(|| {
-            (old_route.logins != new_route.logins).then(|| "logins: a password changes".to_owned())
-        }),
-        change("allowed addresses", &list(&old_route.allow), &list(&new_route.allow)),
-        change("data", &old_data, &new_data),
     ];
+    let lines = lines.into_iter().flatten().chain(routes::changes(&old_route, &new_route));
 
     let key = &service.key;
     let emptied = emptied((&before, &after), service, past);
     let returning = returning((&old_secrets, &new_secrets), past);
-    let is_served = !new_route.route.is_empty();
-    let losses = [
-        (
-            !emptied.is_empty(),
-            format!("{key} loses the value of {}; perhaps `.env` is missing", list(&emptied)),
-        ),
-        (
-            is_served && !old_route.logins.is_empty() && new_route.logins.is_empty(),
-            format!("{key} loses its `Login`, and is served without a password"),
-        ),
-        (
-            is_served && !old_route.allow.is_empty() && new_route.allow.is_empty(),
-            format!("{key} loses its `Allow`, and is served to all addresses"),
-        ),
-    ];
-    let losses = losses.into_iter().filter_map(|(is_lost, text)| is_lost.then_some(text));
+    let of_values = (!emptied.is_empty())
+        .then(|| format!("{key} loses the value of {}; perhaps `.env` is missing", list(&emptied)));
+    let losses = of_values.into_iter().chain(routes::lost_guards(key, &old_route, &new_route));
     Difference {
-        lines: lines.into_iter().flatten().collect(),
+        lines: lines.chain(change("data", &old_data, &new_data)).collect(),
         losses: losses.chain(leak(key, &list(&returning))).collect(),
         has_old_secret: returning.iter().any(|name| !compose::is_part_of_unit(name)),
     }
@@ -297,15 +279,11 @@ fn returning<'a>((before, after): (&Values, &'a Values), past: &Past) -> Vec<&'a
     after.iter().filter(returns).map(|(name, _)| name).collect()
 }
 
-fn list(words: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+pub(crate) fn list(words: impl IntoIterator<Item = impl AsRef<str>>) -> String {
     words.into_iter().map(|word| word.as_ref().to_owned()).collect::<Vec<_>>().join(", ")
 }
 
-fn users(frontend: &Frontend) -> String {
-    list(frontend.logins.iter().filter_map(|login| login.split(':').next()))
-}
-
-fn change(what: &str, old: &str, new: &str) -> Option<String> {
+pub(crate) fn change(what: &str, old: &str, new: &str) -> Option<String> {
     let [old, new] = [old, new].map(|text| if text.is_empty() { "none" } else { text });
     (old != new).then(|| format!("{what}: {old} becomes {new}"))
 }

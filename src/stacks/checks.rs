@@ -9,6 +9,7 @@ use crate::images::{self, is_local};
 use crate::preflight::{Failure, Preflight};
 use crate::progress::{Report, Warning};
 use crate::secrets;
+use crate::state::options_of;
 use fleet_api::client::FleetError;
 use fleet_api::wire::data;
 use fleet_api::wire::service::{MachinePort, SECTION, machine_ports};
@@ -50,7 +51,10 @@ impl Facts {
         images::pull(cluster, self, report).await?;
 
         let published = state.members.iter().flat_map(|old| old.file.values(SECTION, "Publish"));
-        let held: BTreeSet<_> = published.flat_map(ports_in).collect();
+        let mut held: BTreeSet<_> = published.flat_map(ports_in).collect();
+        for old in state.members.iter().chain(&state.taken) {
+            held.extend(options_of(old.name.as_str(), &old.file).cluster_ports());
+        }
         for service in self.changed().filter(|service| !is_local(service)) {
             for (ports, mapping) in &service.mappings {
                 if ports_in(ports).any(|port| held.contains(&port)) {

@@ -13,24 +13,20 @@ use crate::compose::{self, Notes, is_secret_of};
 use crate::error::{Result, StackError};
 use crate::gather::Facts;
 use crate::state::{data_of, options_of};
-use base::route::Route;
 use fleet_api::client::holdings::stack_of;
 use fleet_api::wire::backups::{CATALOGS, POLICIES, Policy};
 use fleet_api::wire::data::{STACKS, is_volume, overlaps};
+use fleet_api::wire::routes::SYSTEM_PORTS;
 use fleet_api::wire::service::MachinePort;
 use fleet_api::wire::stack::{CONTAINER, STACK_KEY};
 use fleet_api::wire::{UnitFile, UnitName};
+use rpc::balancers::Frontend;
 use rpc::document;
 use rpc::wire::scope::Scope;
 
 const READING: &str = "Error with the backups";
 /// Lowest port that needs no root.
 const PORT_MIN: u16 = 1024;
-/// Higher ports of the system's daemons, which `docs/machines.md` lists. A container must not answer in their place.
-const SYSTEM_PORTS: [u16; 16] = [
-    2379, 2380, 2384, 2385, 4001, 6443, 7001, 8181, 8182, 8285, 8472, 9379, 10250, 10256, 51820,
-    51821,
-];
 /// Ports of Kubernetes' Services. Nothing listens on them, so the test of a new port would pass.
 const NODE_PORTS: RangeInclusive<u16> = 30000..=32767;
 
@@ -106,7 +102,7 @@ impl Claims {
     fn add(&mut self, unit: &UnitName, file: &UnitFile) {
         let options = options_of(unit.as_str(), file);
         self.data.extend(data_of(unit.as_str(), file));
-        self.ports.extend(options.machine_ports());
+        self.ports.extend(options.machine_ports().chain(options.cluster_ports()));
         self.networks.extend(options.membership.networks);
 
         let mounts = file.run_line().map_or_default(|run| Vec::from_iter(run.mounts()));
@@ -122,9 +118,13 @@ impl Claims {
         self.secrets.extend(words.filter_map(|word| Some(word.strip_prefix("%d/")?.to_owned())));
 
         // A specifier could give each instance another host.
-        let second = options_of(unit.with_instance(2).as_str(), file).frontend.route;
-        self.hosts.extend((unit.is_template() && second != options.frontend.route).then_some(None));
-        let rules = Route::parse(&options.frontend.route).map_or_default(|route| route.0);
+        let second = options_of(unit.with_instance(2).as_str(), file).frontend;
+        let texts =
+            |all: &Frontend| all.routes().map(|(_, own)| own.route.clone()).collect::<Vec<_>>();
+        self.hosts.extend(
+            (unit.is_template() && texts(&second) != texts(&options.frontend)).then_some(None),
+        );
+        let rules: Vec<_> = options.frontend.routes().flat_map(|(_, own)| own.rules()).collect();
         self.hosts.extend(rules.iter().map(|rule| rule.host().map(str::to_owned)));
     }
 }

@@ -17,7 +17,7 @@ pub(crate) async fn choose(
     known: &mut Known,
     report: &mut impl Report,
 ) -> Result<()> {
-    known.has_old_machines = state.machines.values().any(|machine| !machine.knows_https);
+    known.has_old_machines = state.machines.values().any(|machine| !machine.knows_sites);
 
     let deployed =
         stack.services.iter().filter_map(|new| Some((new.unit.as_str(), state.file(new)?)));

@@ -31,6 +31,7 @@ pub mod plan;
 pub mod preflight;
 pub mod progress;
 pub mod returns;
+mod routes;
 mod secrets;
 pub mod state;
 pub mod variables;

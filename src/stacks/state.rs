@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::compose::{self, Stack};
 use crate::members::Member;
 use crate::preflight::Place;
-use base::route::Route;
 use fleet_api::wire::api::Machine;
 use fleet_api::wire::data::{self, CopyState, Data};
 use fleet_api::wire::image::{self, Pin};
@@ -16,6 +15,7 @@ use fleet_api::wire::service_api::{Instance, Service, Trial};
 use fleet_api::wire::stack::CONTAINER;
 use fleet_api::wire::unit_file::FLEET_SECTION;
 use fleet_api::wire::{ServiceOptions, UnitFile, UnitName};
+use rpc::balancers::ClusterPort;
 use rpc::wire::machines::label;
 
 /// State of the cluster before a deploy.
@@ -56,12 +56,14 @@ fn is_fenced(file: &UnitFile) -> bool {
     file.values(FLEET_SECTION, "Fence").next().is_some()
 }
 
-/// Returns `true` if the cluster would not let two services have their routes side by side.
+/// Returns `true` if the cluster would not let two services have their routes or their cluster ports side by side.
 pub(crate) fn has_route_of(new: &compose::Service, old: &Member) -> bool {
     let [new, old] = [(&new.unit, &new.file), (&old.name, &old.file)]
         .map(|(unit, file)| options_of(unit.as_str(), file).frontend);
-    let routes = Route::parse(&new.route).ok().zip(Route::parse(&old.route).ok());
-    new.priority == old.priority && routes.is_some_and(|(new, old)| new.clashes(&old))
+    let has_port = |own: &ClusterPort| {
+        old.cluster_ports.iter().any(|it| (it.number, it.is_udp) == (own.number, own.is_udp))
+    };
+    new.clashes(&old) || new.cluster_ports.iter().any(has_port)
 }
 
 fn data_of_new(service: &compose::Service) -> BTreeSet<String> {

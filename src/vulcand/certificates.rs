@@ -14,6 +14,7 @@ use crate::wire::{AutoCert, Issuer, KeyPair, Kind, Object};
 use base::clock::Timestamp;
 use base::net::tls::{Holder, certified_key};
 use base::route::options::{self, LETS_ENCRYPT, is_public};
+use base::route::wildcard_of;
 use base::url::Url;
 
 /// Certificate with its private key.
@@ -72,7 +73,7 @@ impl Certificate {
         let covers = |name: &str| {
             let name = name.to_ascii_lowercase();
             self.names.contains(&name)
-                || wildcard(&name).is_some_and(|any| self.names.contains(&any))
+                || wildcard_of(&name).is_some_and(|any| self.names.contains(&any))
         };
         if now > self.until {
             Some(Flaw::Expired(self.until))
@@ -82,10 +83,6 @@ impl Certificate {
             name.filter(|name| !covers(name)).map(|_| Flaw::OtherNames(self.names.join(", ")))
         }
     }
-}
-
-fn wildcard(name: &str) -> Option<String> {
-    name.split_once('.').map(|(_, rest)| format!("*.{rest}"))
 }
 
 /// Certificates by name.
@@ -127,8 +124,14 @@ impl Certificates {
     /// Returns the certificate for a name in lower case. One that is valid now comes first.
     pub(crate) fn find(&self, name: &str, now: Timestamp) -> Option<&Arc<Certificate>> {
         let [exact, listed, wide, listed_wide] = self.own(name);
-        let all = [exact, listed, self.ordered.get(name), wide, listed_wide].into_iter().flatten();
-        all.min_by_key(|one| one.flaw(None, now).is_some())
+        let all =
+            [exact, listed, self.ordered.get(name), wide, listed_wide, self.ordered_wildcard(name)];
+        all.into_iter().flatten().min_by_key(|one| one.flaw(None, now).is_some())
+    }
+
+    /// Returns the wildcard from ACME that covers a name.
+    pub(crate) fn ordered_wildcard(&self, name: &str) -> Option<&Arc<Certificate>> {
+        self.ordered.get(&wildcard_of(name)?)
     }
 
     /// Returns `true` if a host has a certificate for this name that needs no successor yet.
@@ -137,7 +140,8 @@ impl Certificates {
     }
 
     fn own(&self, name: &str) -> [Option<&Arc<Certificate>>; 4] {
-        let (any, Self { of_hosts, by_content, .. }) = (wildcard(name).unwrap_or_default(), self);
+        let (any, Self { of_hosts, by_content, .. }) =
+            (wildcard_of(name).unwrap_or_default(), self);
         [of_hosts.get(name), by_content.get(name), of_hosts.get(&any), by_content.get(&any)]
     }
 }
@@ -151,6 +155,16 @@ pub(crate) struct Wish {
     pub(crate) renew_before: Option<u64>,
     /// End of the present certificate, and the time at which the CA wants its renewal.
     pub(crate) advice: Option<(u64, u64)>,
+    pub(crate) proofs: Proofs,
+}
+
+/// Ways in which the cluster can prove a name to a CA.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Proofs {
+    Http,
+    Dns,
+    /// DNS comes first, since it also works for a site that the CA cannot reach yet. They take turns after failures.
+    Both,
 }
 
 impl Wish {
@@ -188,6 +202,7 @@ impl Wish {
             directory: directory.to_owned(),
             renew_before: None,
             advice: None,
+            proofs: Proofs::Http,
         })
     }
 }

@@ -17,6 +17,7 @@ use crate::wire::seal::{SealError, SealKey};
 use crate::wire::{Frontend, Host, Key, Kind, Object, json};
 use base::clock::{Clock as _, SystemClock};
 use base::exit::chain;
+use rpc::wire::dns::{ZONES, Zones};
 
 /// Directories with keys that are no objects: the state of ACME, and that of the original's `AutoCert`.
 const NOT_OBJECTS: [&str; 2] = ["acme/", "autocert_cache/"];
@@ -76,6 +77,8 @@ pub(crate) struct Config {
     /// Objects of services. An own one with the same key hides them.
     implied: BTreeMap<Key, Entry>,
     pub(crate) services: Services,
+    /// Names whose DNS records the cluster keeps, with the text of their key.
+    zones: Option<(String, Zones)>,
     /// By path in the store.
     refused: BTreeMap<String, Refused>,
     /// Keys whose objects have changed since [`Config::take_changes`].
@@ -91,6 +94,7 @@ impl Config {
             own: BTreeMap::new(),
             implied: BTreeMap::new(),
             services: Services::default(),
+            zones: None,
             refused: BTreeMap::new(),
             changed: BTreeSet::new(),
         }
@@ -101,6 +105,13 @@ impl Config {
         match source {
             Source::Services => return self.services.set_instance(path, text),
             Source::Routes => return self.services.set_route(path, text),
+            Source::Keys if path == ZONES => {
+                self.zones =
+                    text.and_then(|text| Some((text.to_owned(), serde_json::from_str(text).ok()?)));
+                // They decide about the certificates, as the issuer does.
+                self.changed.insert(Key::new(Kind::Issuer, ""));
+                return;
+            }
             Source::Keys if NOT_OBJECTS.iter().any(|start| path.starts_with(start)) => return,
             Source::Keys => {}
         }
@@ -114,6 +125,10 @@ impl Config {
 
     pub(crate) const fn seal_key(&self) -> Option<&SealKey> {
         self.seal_key.as_ref()
+    }
+
+    pub(crate) fn zones(&self) -> Option<&Zones> {
+        self.zones.as_ref().map(|(_, zones)| zones)
     }
 
     /// Returns `true` if a listener trusts a proxy, which may speak TLS in its place.
@@ -208,6 +223,7 @@ impl Config {
         });
         refused
             .chain(self.own.iter().map(|(key, entry)| (key.to_string(), entry.text.clone())))
+            .chain(self.zones.iter().map(|(text, _)| (ZONES.to_owned(), text.clone())))
             .collect()
     }
 
@@ -335,7 +351,7 @@ impl Config {
         self.refused.insert(path.to_owned(), Refused { text: text.to_owned(), why });
     }
 
-    /// Sets the objects of a service.
+    /// Sets the objects of a service's route.
     fn imply(&mut self, service: &str) {
         let place = service_place(service);
         let parts = [Kind::Server, Kind::Middleware]

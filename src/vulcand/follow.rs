@@ -48,7 +48,7 @@ pub(crate) struct Follower {
     pub(crate) usage: Usage,
     /// Signals each change, after it has taken effect.
     pub(crate) changes: watch::Sender<()>,
-    /// Signals the changes of listeners.
+    /// Signals the changes of listeners, and of the ports of services.
     pub(crate) listeners: watch::Sender<()>,
     /// Connections to the directories, by [`Source`].
     pub(crate) contacts: watch::Sender<[Contact; 3]>,
@@ -143,10 +143,11 @@ impl Follower {
         let mut config = self.config.lock();
         edit(&mut config);
         let changed = config.take_changes();
-        if changed.iter().any(|key| matches!(key.kind, Kind::Listener | Kind::Issuer)) {
+        let of_ports = config.services.take_ports_changed();
+        if of_ports || changed.iter().any(|key| matches!(key.kind, Kind::Listener | Kind::Issuer)) {
             self.listeners.send_replace(());
         }
-        if !changed.is_empty() {
+        if !changed.is_empty() || of_ports {
             tracing::debug!(objects = changed.len(), "configuration changed");
             self.table.update(&config, changed, &self.usage);
             self.changes.send_replace(());

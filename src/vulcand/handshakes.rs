@@ -90,7 +90,7 @@ impl Wanted {
             let is_issued =
                 matches!(record, Some(Object::Certificate(record)) if record.not_after > 0);
             if is_issued || config.is_refused(Kind::Certificate, &name) {
-                names.push(name);
+                names.push(name.replace('*', ANY_LABEL));
             } else if table.certificates.find(&name, now).is_none() {
                 awaited += 1;
             }

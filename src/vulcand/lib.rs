@@ -5,7 +5,8 @@
 //!                    ▲        │        checks    index     │ middleware
 //!              usage, acme    └─▶ saved  services          └─▶ servers
 //! ```
-//! `wire` has the keys and their JSON. `handshakes` tries what clients get. `run` puts the parts together.
+//! `wire` has the keys and their JSON. `handshakes` tries what clients get. `relay` has the TCP and UDP ports of services.
+//! `run` puts the parts together.
 //!
 //! **Not here:** the language of routes (`base::route`), and the health of services (the crate `fleet`).
 
@@ -21,6 +22,7 @@ mod index;
 mod metrics;
 mod middleware;
 mod proxy;
+mod relay;
 pub mod report;
 mod run;
 mod saved;

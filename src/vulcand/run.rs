@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -12,7 +13,9 @@ use crate::api::Api;
 use crate::config::Source;
 use crate::follow::{Contact, Follower};
 use crate::handshakes::Prober;
-use crate::proxy::{AccessLog, Backend, ListenError, Listeners, Port, Proxy, Sockets, Unfinished};
+use crate::proxy::{
+    AccessLog, Backend, ENCODERS_MAX, ListenError, Listeners, Port, Proxy, Sockets, Unfinished,
+};
 use crate::settings::Settings;
 use base::cli::daemon;
 use base::exit::Hint;
@@ -103,6 +106,7 @@ pub(crate) async fn run(
         unrouted: Counter::default(),
         sockets: Sockets::new(world.net.clone()),
         unfinished: Unfinished::default(),
+        encoders: Arc::new(Semaphore::new(ENCODERS_MAX)),
     });
     follow(&follower, &world, &tasks).await;
     let listening = listen(&follower, &proxy, &world).await;

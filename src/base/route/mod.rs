@@ -103,6 +103,13 @@ impl Rule {
         hosts.find_map(|test| test.pattern.only_value())
     }
 
+    /// Returns its host as DNS and certificates write it: one name, or one such as `*.shop.example`.
+    pub fn name(&self) -> Option<String> {
+        let mut hosts = self.0.iter().filter(|test| test.part == Part::Host);
+        let wildcard = hosts.find_map(|test| test.pattern.after_wildcard());
+        self.host().map(str::to_owned).or_else(|| Some(format!("*{}", wildcard?)))
+    }
+
     /// Returns some of the [`Target::words`] of every request that passes.
     pub fn words(&self) -> impl Iterator<Item = &str> {
         self.0.iter().flat_map(|Test { part, pattern, .. }| match part {
@@ -125,6 +132,11 @@ impl Route {
     /// Returns `true` if the request passes a rule.
     pub fn matches(&self, target: &Target<'_>) -> bool {
         self.0.iter().any(|rule| rule.matches(target))
+    }
+
+    /// Returns the [`Rule::name`] of each rule that has one.
+    pub fn names(&self) -> impl Iterator<Item = String> {
+        self.0.iter().filter_map(Rule::name)
     }
 
     /// Returns `true` if both have a rule for the same requests.
@@ -221,8 +233,13 @@ fn pattern(function: &str, text: &str) -> Result<Pattern, String> {
     }
 }
 
+/// Returns the wildcard that covers a name: `*.shop.example` for `www.shop.example`.
+pub fn wildcard_of(name: &str) -> Option<String> {
+    name.split_once('.').map(|(_, rest)| format!("*.{rest}"))
+}
+
 /// Returns a host as clients send it.
-fn ascii_host(text: &str) -> Result<String, String> {
+pub fn ascii_host(text: &str) -> Result<String, String> {
     let label = |label: &str| {
         if label.is_ascii() {
             return Ok(label.to_ascii_lowercase());
@@ -296,6 +313,13 @@ mod tests {
             let found = Route::parse(route).unwrap().matches(&Target::of(&head(host, path)));
             assert_eq!(found, matches, "{route} with {host}{path}");
         }
+    }
+
+    #[test]
+    fn only_a_whole_first_label_is_a_wildcard_of_dns() {
+        let text = "Host(`A.example`, `*.b.example`, `<pr>.c.example`, `pr-*.d`, `x.*.e`, `*`) || HostRegexp(`f`)";
+        let names: Vec<_> = Route::parse(text).unwrap().names().collect();
+        assert_eq!(names, ["a.example", "*.b.example", "*.c.example"]);
     }
 
     #[test]

@@ -134,6 +134,17 @@ impl Pattern {
         if let [Piece::Text(text)] = &pieces[..] { Some(text) } else { None }
     }
 
+    /// Returns the text after the placeholder of a pattern such as `*.shop.example`, with its separator.
+    pub(super) fn after_wildcard(&self) -> Option<&str> {
+        let Self::Template { pieces, engine: None, .. } = self else { return None };
+        match &pieces[..] {
+            [Piece::Text(start), Piece::Word, Piece::Text(rest)] if start.is_empty() => {
+                Some(rest.as_str()).filter(|rest| !rest.is_empty())
+            }
+            _ => None,
+        }
+    }
+
     /// Returns `true` if it is certain to match each value that `other` matches.
     pub(super) fn covers(&self, other: &Self) -> bool {
         let start = match other {

@@ -262,8 +262,7 @@ impl Rights<'_> {
     /// Returns `true` for the balancer of a member, and of a worker whose token has `balancer=true`.
     fn serves_tls(&self) -> bool {
         let client: Client = self.document(&format!("{CLIENTS}/{}", self.holder.name));
-        self.holder.name == MEMBER_BALANCER
-            || client.metadata.get("balancer").is_some_and(|value| value == "true")
+        self.holder.name == MEMBER_BALANCER || client.is_balancer()
     }
 
     /// Checks an access to v3 keys.

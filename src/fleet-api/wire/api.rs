@@ -115,9 +115,9 @@ pub struct Machine {
     /// `true` for a member whose config asks for the isolation of new stacks.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub isolates_stacks: bool,
-    /// `true` if it knows `HTTPS=`.
+    /// `true` if it knows `HTTPS=`, and the other keys for sites that 0.3.0 lacks.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub knows_https: bool,
+    pub knows_sites: bool,
     /// Empty if it has none, or the client has not asked for [`REPORTS`].
     #[serde(skip_serializing_if = "String::is_empty")]
     pub hostname: String,

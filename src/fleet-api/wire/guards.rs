@@ -36,11 +36,15 @@ pub fn guarded(file: UnitFile, options: &ServiceOptions, facts: Circumstances<'_
         added.push(UnitOption::new("Unit", STRANGER_KEY, "true"));
     }
 
-    let is_private = facts.wants_tls || !options.frontend.logins.is_empty();
-    // The rollback of a machine must not open a route again.
-    let had_it = facts.deployed.is_some_and(|old| old.values(SECTION, HTTPS_KEY).next().is_some());
-    if is_private && options.frontend.https.is_none() && (had_it || !facts.has_old_machines) {
-        added.push(UnitOption::new(SECTION, HTTPS_KEY, "auto"));
+    for (name, route) in options.frontend.routes().filter(|(_, route)| !route.only_redirects) {
+        let key =
+            if name.is_empty() { HTTPS_KEY.to_owned() } else { format!("{HTTPS_KEY}.{name}") };
+        let is_private = facts.wants_tls || !route.logins.is_empty();
+        // The rollback of a machine must not open a route again.
+        let had_it = facts.deployed.is_some_and(|old| old.values(SECTION, &key).next().is_some());
+        if is_private && route.https.is_none() && (had_it || !facts.has_old_machines) {
+            added.push(UnitOption::new(SECTION, &key, "auto"));
+        }
     }
 
     if added.is_empty() {
@@ -79,10 +83,12 @@ impl Privileges {
             let mut ports = reachable_ports(&options.published, file);
             ports.retain(|port| !is_open_to_all((*port).into(), open));
 
-            let allowed: Vec<_> =
-                options.frontend.allow.iter().filter_map(|it| network(it).ok()).collect();
-            let has_route = allowed.iter().any(|it| machines.iter().any(|ip| it.contains(ip)))
-                && !allowed.iter().any(|it| it.contains(&IpNet::V4(DEFAULT_RANGE)));
+            let has_route = options.frontend.routes().any(|(_, route)| {
+                let allowed: Vec<_> =
+                    route.allow.iter().filter_map(|it| network(it).ok()).collect();
+                allowed.iter().any(|it| machines.iter().any(|ip| it.contains(ip)))
+                    && !allowed.iter().any(|it| it.contains(&IpNet::V4(DEFAULT_RANGE)))
+            });
 
             let networks = options.membership.networks.clone();
             (has_route || !ports.is_empty()).then(|| Trusting {
@@ -144,6 +150,11 @@ mod tests {
         assert_eq!(https("", Circumstances { wants_tls: true, ..usual }), "auto");
         assert_eq!(https(&format!("{LOGIN}\nHTTPS=optional"), usual), "optional");
         assert_eq!(https(LOGIN, mixed), "");
+        let (file, options) = unit(&format!(
+            "Port=80\nRoute=Host(`a`)\nRoute.b=Host(`b`)\n{}",
+            LOGIN.replacen('=', ".b=", 1)
+        ));
+        assert!(guarded(file, &options, usual).canonical().ends_with("z0\nHTTPS.b=auto\n"));
         assert_eq!(https(LOGIN, Circumstances { deployed: Some(&deployed), ..mixed }), "auto");
     }
 

@@ -13,13 +13,13 @@ use crate::wire::names::UnitName;
 use crate::wire::pace::Pace;
 use crate::wire::registry::Resources;
 use crate::wire::requirements::Requirements;
+use crate::wire::routes;
 use crate::wire::schedule::Schedule;
 use crate::wire::stack::{STACK_KEY, STOP_FIRST_KEY};
 use crate::wire::unit_file::UnitFile;
 use base::go_duration;
-use base::route::{Route, options};
 use base::url::Url;
-use rpc::balancers::{Frontend, Https};
+use rpc::balancers::Frontend;
 use rpc::wire::firewall::Opening;
 
 pub const SECTION: &str = "X-Service";
@@ -29,7 +29,8 @@ pub const INSTANCES_MAX: u32 = 10_000;
 
 /// Keys of the section.
 const KEYS: &str = "Instances, Port, Route, RoutePriority, Protocol, StripPrefix, RequestHeader, ResponseHeader, \
-                    Allow, Login, HTTPS, Sticky, HealthCheck, HealthInterval, HealthTimeout, HealthyAfter, HealthyWithin, \
+                    Allow, Login, HTTPS, Sticky, ResponseTimeout, MaxBodySize, Compress, Redirect, RedirectRegex, \
+                    DownPage, ClusterPort, HealthCheck, HealthInterval, HealthTimeout, HealthyAfter, HealthyWithin, \
                     StopAfter, Memory, CPUs, Data, Container, Publish, Job, Needs, Names, HealthFailures, \
                     StartGrace, Peers, Schedule, Networks, Internal and MachinePorts";
 
@@ -68,6 +69,12 @@ pub enum Check {
 pub struct MachinePort {
     pub number: u16,
     pub is_udp: bool,
+}
+
+impl MachinePort {
+    pub const fn tcp(number: u16) -> Self {
+        Self { number, is_udp: false }
+    }
 }
 
 impl From<MachinePort> for Opening {
@@ -247,17 +254,15 @@ impl ServiceOptions {
         options.membership.is_stranger = is_stranger == Some(true);
         options.stops_first =
             file.values("Unit", STOP_FIRST_KEY).last().and_then(flag) == Some(true);
-        let incomplete = |why: &str| Err(BadOption::Route("Route".to_owned(), why.to_owned()));
+        routes::finish(&mut options.frontend, file)?;
         if options.is_routed() && options.port.is_none() {
-            return incomplete("it needs a `Port`");
-        }
-        if !options.is_routed() && options.frontend != Frontend::default() {
-            return incomplete("it is missing, and the settings of a route have no effect");
+            return Err(BadOption::Route("Route".to_owned(), "it needs a `Port`".to_owned()));
         }
         Ok(Some(options))
     }
 
     fn check_kind(&self, is_global: bool) -> Result<(), BadOption> {
+        let has_cluster_port = !self.frontend.cluster_ports.is_empty();
         let clashes = [
             (self.schedule.is_some() && !self.is_job, "a unit without `Job=true`", "Schedule"),
             (is_global && self.is_job, "a global unit", "Job"),
@@ -269,6 +274,8 @@ impl ServiceOptions {
             (self.is_job && self.has_peers, "a job", "Peers"),
             (is_global && self.has_peers, "a global unit", "Peers"),
             (self.has_peers && self.is_routed(), "a service with `Peers`", "Route"),
+            (self.is_job && has_cluster_port, "a job", "ClusterPort"),
+            (self.has_peers && has_cluster_port, "a service with `Peers`", "ClusterPort"),
         ];
         let found = clashes.into_iter().find(|clash| clash.0);
         found.map_or(Ok(()), |(_, kind, key)| Err(BadOption::Exclusive(kind, key)))
@@ -350,7 +357,7 @@ impl ServiceOptions {
                 self.needs.milli_cpus = millis.ok_or_else(|| bad("a number such as `0.5`"))?;
             }
             _ => {
-                let set = set_frontend(&mut self.frontend, key, value);
+                let set = routes::set(&mut self.frontend, key, value);
                 if !set.map_err(|why| BadOption::Route(key.to_owned(), why))? {
                     return Err(BadOption::Key(key.to_owned()));
                 }
@@ -364,6 +371,34 @@ impl ServiceOptions {
         !self.frontend.route.is_empty()
     }
 
+    /// Returns `true` if load balancers send requests or connections to the instances.
+    pub fn is_balanced(&self) -> bool {
+        self.is_routed() || !self.frontend.cluster_ports.is_empty()
+    }
+
+    /// Returns the ports at which the instances get requests.
+    pub fn routed_ports(&self) -> BTreeSet<u16> {
+        let serving = self.frontend.routes().filter(|(_, route)| !route.only_redirects);
+        serving.filter_map(|(_, route)| route.port.or(self.port)).collect()
+    }
+
+    /// Returns all ports at which load balancers reach the instances.
+    pub fn balanced_ports(&self) -> BTreeSet<MachinePort> {
+        let routed = self.routed_ports().into_iter().map(MachinePort::tcp);
+        let relayed = self.frontend.cluster_ports.iter();
+        routed
+            .chain(relayed.map(|port| MachinePort { number: port.target, is_udp: port.is_udp }))
+            .collect()
+    }
+
+    /// Returns the ports that it has on every machine.
+    pub fn cluster_ports(&self) -> impl Iterator<Item = MachinePort> {
+        self.frontend
+            .cluster_ports
+            .iter()
+            .map(|port| MachinePort { number: port.number, is_udp: port.is_udp })
+    }
+
     /// Returns `true` if only daemons with [`Features::runs`](crate::wire::registry::Features::runs) accept it.
     pub fn needs_runs(&self) -> bool {
         self.schedule.is_some() || self.healthy_within > TIME_MAX
@@ -371,8 +406,11 @@ impl ServiceOptions {
 
     /// Returns the ports of the machine that an instance takes.
     pub fn machine_ports(&self) -> impl Iterator<Item = MachinePort> {
-        let own = self.port.filter(|_| self.container.is_none());
-        let own = own.map(|number| MachinePort { number, is_udp: false });
+        let mut own = BTreeSet::new();
+        if self.container.is_none() {
+            own = self.balanced_ports();
+            own.extend(self.port.map(MachinePort::tcp));
+        }
         own.into_iter().chain(self.published.iter().copied())
     }
 
@@ -435,48 +473,6 @@ pub fn all_data(name: &UnitName, file: &UnitFile) -> BTreeSet<String> {
     data
 }
 
-/// Returns `false` for a key that is not about the route.
-fn set_frontend(frontend: &mut Frontend, key: &str, value: &str) -> Result<bool, String> {
-    let header = || {
-        let (name, value) = value.split_once(':').ok_or("write `NAME: VALUE`")?;
-        options::header(name, value).map(|(name, _)| (name.to_string(), value.trim().to_owned()))
-    };
-    match key {
-        "Route" => frontend.route = Route::parse(value).map(|_| value.to_owned())?,
-        "RoutePriority" => frontend.priority = value.parse().map_err(|_| "write a whole number")?,
-        "Protocol" => {
-            frontend.http2 = match value.to_ascii_lowercase().as_str() {
-                "http" => false,
-                "h2c" | "grpc" => true,
-                _ => return Err("write `http`, `h2c` or `grpc`".to_owned()),
-            };
-        }
-        "HTTPS" => {
-            frontend.https = Some(match value.to_ascii_lowercase().as_str() {
-                "auto" => Https::Auto,
-                "required" => Https::Required,
-                "optional" => Https::Optional,
-                _ => return Err("write `auto`, `required` or `optional`".to_owned()),
-            });
-        }
-        "Sticky" => frontend.sticky = flag(value).ok_or("write `true` or `false`")?,
-        "StripPrefix" => frontend.strip_prefix = Some(options::prefix(value)?),
-        "RequestHeader" => frontend.request_headers.extend([header()?]),
-        "ResponseHeader" => frontend.response_headers.extend([header()?]),
-        "Allow" if value.trim_matches([' ', ',']).is_empty() => {
-            return Err("it is empty".to_owned());
-        }
-        "Allow" => {
-            for word in value.split([' ', ',']).filter(|word| !word.is_empty()) {
-                frontend.allow.push(options::network(word)?.to_string());
-            }
-        }
-        "Login" => frontend.logins.push(options::login(value).map(|_| value.to_owned())?),
-        _ => return Ok(false),
-    }
-    Ok(true)
-}
-
 /// Returns a sentence for each line of a file that is valid, but cannot be meant.
 pub fn warnings(name: &UnitName, file: &UnitFile) -> Vec<String> {
     let is_key = |name: &str| keys().any(|key| key == name);
@@ -493,6 +489,11 @@ pub fn warnings(name: &UnitName, file: &UnitFile) -> Vec<String> {
         .chain(crate::wire::backups::Policy::mistakes(file))
         .collect();
     let Ok(Some(options)) = ServiceOptions::read(name, file) else { return all };
+    if file.values(SECTION, "Route").nth(1).is_some() {
+        all.push(
+            "only the last `Route=` counts; join them by `||`, or write `Route.NAME=`".to_owned(),
+        );
+    }
     if let bytes @ 1..MEMORY_MIN = options.needs.memory {
         all.push(format!("`Memory=` reserves only {bytes} bytes; write a size such as `512M`"));
     }
@@ -506,7 +507,7 @@ pub fn warnings(name: &UnitName, file: &UnitFile) -> Vec<String> {
     all
 }
 
-fn flag(text: &str) -> Option<bool> {
+pub(super) fn flag(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "true" | "yes" | "on" | "1" => Some(true),
         "false" | "no" | "off" | "0" => Some(false),
@@ -532,7 +533,7 @@ pub fn machine_ports(text: &str) -> Option<impl Iterator<Item = MachinePort> + u
     (is_udp || protocol == "tcp").then(|| range.map(move |number| MachinePort { number, is_udp }))
 }
 
-fn port(text: &str) -> Option<u16> {
+pub(super) fn port(text: &str) -> Option<u16> {
     text.parse().ok().filter(|port| *port > 0)
 }
 
@@ -552,7 +553,7 @@ pub(super) fn time(text: &str) -> Option<Duration> {
 }
 
 /// Parses a size. `K`, `M`, `G` and `T` are powers of 1024, as in systemd.
-fn bytes(text: &str) -> Option<u64> {
+pub(super) fn bytes(text: &str) -> Option<u64> {
     let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
     let unit = unit.to_ascii_lowercase();
     let unit = unit.trim_suffix('b');

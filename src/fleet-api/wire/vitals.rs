@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 /// Units of the system's daemons, without `.service`.
-pub const DAEMONS: [&str; 13] = [
+pub const DAEMONS: [&str; 14] = [
     "containerd",
     "corebox-backup",
     "corebox-deploy",
+    "corebox-dns",
     "corebox-trust",
     "docker",
     "etcd",

@@ -188,7 +188,8 @@ pub fn may_have_secrets(unit: &Unit, machine: &MachineObject) -> Result<(), Reje
 
 fn knows_keys(unit: &Unit, machine: &MachineObject) -> bool {
     (machine.features.stacks || !unit.is(|options| options.needs_stacks))
-        && (machine.features.https || !unit.is(|options| options.frontend.https.is_some()))
+        && (machine.features.sites
+            || !unit.is(|options| options.frontend.is_unknown_to_old_balancers()))
 }
 
 /// State of a machine's disks.

@@ -203,9 +203,9 @@ impl RegistryClient {
         }
     }
 
-    /// Returns `true` if a load balancer uses an address. A user who may not know does not wait.
-    pub async fn is_balanced(&self, address: &str) -> Result<bool, KeysFailure> {
-        match rpc::balancers::is_used(&*self.keys, address).await {
+    /// Returns `true` if a load balancer uses one of some addresses. A user who may not know does not wait.
+    pub async fn is_balanced(&self, addresses: &[String]) -> Result<bool, KeysFailure> {
+        match rpc::balancers::is_used(&*self.keys, addresses).await {
             Err(failure) if failure.is(Code::Unauthorized) => {
                 tracing::warn!(why = %failure, "cannot read `/balancers`; not waiting for requests");
                 Ok(false)

@@ -432,7 +432,7 @@ fn features(config: &Config, context: &Context) -> Features {
         calls: config.etcd_tls.certificate.is_some(),
         networks: keeper::socket(&context.run_folder).exists(),
         isolates_stacks: config.isolates_stacks,
-        https: true,
+        sites: true,
         releases: true,
     }
 }

@@ -83,7 +83,7 @@ impl Session {
         let Some((id, _)) = leader else { return Ok(false) };
 
         // `HTTPS=` is the one mark that all later machines have.
-        Ok(self.machines().await?.iter().any(|machine| machine.id == id && !machine.knows_https))
+        Ok(self.machines().await?.iter().any(|machine| machine.id == id && !machine.knows_sites))
     }
 
     pub(crate) fn conclude_job(

@@ -7,8 +7,8 @@ use serde_json::Value;
 use crate::session::{CommandResult, Session};
 use base::cli::consent::Consent;
 use base::clock::{Clock as _, SystemClock};
-use base::route::Route;
 use base::route::options::is_public;
+use base::route::{Rule, wildcard_of};
 use fleet_api::client::FleetError;
 use fleet_api::wire::UnitFile;
 use fleet_api::wire::guards::{Circumstances, guarded};
@@ -16,7 +16,9 @@ use fleet_api::wire::names::short_name;
 use rpc::balancers::{Frontend, Https};
 use rpc::document;
 use rpc::keys::{Keys, KeysFailure};
+use rpc::wire::dns::Zones;
 use rpc::wire::prefixes::{CERTIFICATES, HOSTS, ISSUERS};
+use rpc::wire::settings::{SETTINGS, Settings};
 use stacks::state::options_of;
 
 /// A unit's name, its deployed file, and its new one.
@@ -46,6 +48,7 @@ struct Certified {
     has_acme: bool,
     /// Names with a certificate, also wildcards.
     names: BTreeSet<String>,
+    zones: Zones,
 }
 
 impl Certified {
@@ -56,31 +59,52 @@ impl Certified {
 
         let names = ordered.into_keys().chain(own.into_keys()).map(|it| it.to_ascii_lowercase());
         let has_acme = !document::list(keys, ISSUERS).await?.is_empty();
-        Ok(Self { has_acme, names: names.collect() })
+        let settings = document::parsed::<Settings>(keys, SETTINGS).await?.unwrap_or_default();
+        Ok(Self {
+            has_acme,
+            names: names.collect(),
+            zones: settings.dns().unwrap_or_default().zones,
+        })
     }
 
     fn covers(&self, host: &str) -> bool {
-        let wildcard = host.split_once('.').map(|(_, rest)| format!("*.{rest}"));
-        self.names.contains(host) || wildcard.is_some_and(|it| self.names.contains(&it))
+        self.names.contains(host) || wildcard_of(host).is_some_and(|it| self.names.contains(&it))
     }
 }
 
-/// Returns the host of each rule of a route; `None` for a rule that takes several.
+/// Returns the host of each rule of a route; `None` for a rule that no certificate would cover.
 fn hosts(frontend: &Frontend) -> BTreeSet<Option<String>> {
-    let rules = Route::parse(&frontend.route).map_or_default(|route| route.0);
-    rules.iter().map(|rule| rule.host().map(str::to_owned)).collect()
+    frontend.rules().iter().map(Rule::name).collect()
 }
 
-fn route_news((unit, old, new): Replacement<'_>, certified: &Certified) -> Option<RouteNews> {
-    let (name, frontend) = (short_name(unit), options_of(unit, new).frontend);
+fn route_news((unit, old, new): Replacement<'_>, certified: &Certified) -> Vec<RouteNews> {
+    let (before, none) =
+        (old.map_or_default(|old| options_of(unit, old).frontend), Frontend::default());
+    let news = |(route, own): (&str, &Frontend)| {
+        let earlier =
+            before.routes().find(|(name, _)| *name == route).map_or(&none, |(_, earlier)| earlier);
+        let name = if route.is_empty() {
+            short_name(unit).to_owned()
+        } else {
+            format!("the route {route} of {}", short_name(unit))
+        };
+        news_of(&name, (earlier, own), certified)
+    };
+    options_of(unit, new).frontend.routes().filter_map(news).collect()
+}
+
+fn news_of(
+    name: &str,
+    (before, frontend): (&Frontend, &Frontend),
+    certified: &Certified,
+) -> Option<RouteNews> {
     let is_closed = |it: &Frontend| it.https.is_some_and(|it| it.is_required(certified.has_acme));
-    if !is_closed(&frontend) {
-        return plain_text(name, &frontend).map(RouteNews::Warning);
+    if !is_closed(frontend) {
+        return plain_text(name, frontend).map(RouteNews::Warning);
     }
 
-    let before = old.map_or_default(|old| options_of(unit, old).frontend);
-    let known = hosts(&before);
-    let mut bare = hosts(&frontend);
+    let known = hosts(before);
+    let mut bare = hosts(frontend);
     bare.retain(|host| !host.as_ref().is_some_and(|host| certified.covers(host)));
     let text = |host: &Option<String>| {
         let lack = match host {
@@ -89,12 +113,16 @@ fn route_news((unit, old, new): Replacement<'_>, certified: &Certified) -> Optio
         };
         format!("{name} is served only by HTTPS, and {lack}; `HTTPS=optional` accepts plain text")
     };
-    if let Some(host) = bare.intersection(&known).next().filter(|_| !is_closed(&before)) {
+    if let Some(host) = bare.intersection(&known).next().filter(|_| !is_closed(before)) {
         return Some(RouteNews::Loss(text(host)));
     }
 
     let gets_one = |host: &&Option<String>| {
-        certified.has_acme && host.as_ref().is_some_and(|host| is_public(host))
+        let can_prove = |host: &str| !host.starts_with('*') || certified.zones.of(host).is_some();
+        certified.has_acme
+            && host
+                .as_ref()
+                .is_some_and(|host| is_public(host.trim_prefix("*.")) && can_prove(host))
     };
     bare.difference(&known).find(|host| !gets_one(host)).map(|host| RouteNews::Warning(text(host)))
 }
@@ -120,8 +148,9 @@ impl Session {
         unit: &str,
         files: (Option<&UnitFile>, UnitFile),
     ) -> Result<UnitFile, FleetError> {
-        let has_old_machines = !options_of(unit, &files.1).frontend.logins.is_empty()
-            && self.client.machines().await?.iter().any(|machine| !machine.knows_https);
+        let has_old_machines =
+            options_of(unit, &files.1).frontend.routes().any(|(_, it)| !it.logins.is_empty())
+                && self.client.machines().await?.iter().any(|machine| !machine.knows_sites);
         Ok(guarded_unit(unit, files, has_old_machines))
     }
 
@@ -131,7 +160,7 @@ impl Session {
         all: &[Replacement<'_>],
         consent: Consent,
     ) -> CommandResult {
-        if all.iter().all(|it| route_news(*it, &Certified::default()).is_none()) {
+        if all.iter().all(|it| route_news(*it, &Certified::default()).is_empty()) {
             return Ok(());
         }
         let certified = match self.vault.clone() {
@@ -142,13 +171,12 @@ impl Session {
             .map_err(|why| self.refuse(format_args!("Error reading the certificates: {why}")))?;
 
         let mut losses = Vec::new();
-        for replacement in all {
-            match route_news(*replacement, &certified) {
-                Some(RouteNews::Warning(text)) => {
+        for news in all.iter().flat_map(|replacement| route_news(*replacement, &certified)) {
+            match news {
+                RouteNews::Warning(text) => {
                     self.output.complain(format_args!("WARNING: {text}"));
                 }
-                Some(RouteNews::Loss(text)) => losses.push(text),
-                None => {}
+                RouteNews::Loss(text) => losses.push(text),
             }
         }
         if losses.is_empty() {
@@ -183,9 +211,11 @@ mod tests {
             ("Host(`own.internal`)", "optional", "auto", true, "None"),
             ("Host(`a.wide.internal`)", "optional", "required", false, "None"),
         ] {
-            let certified = Certified { has_acme, names: names.clone().into() };
+            let certified =
+                Certified { has_acme, names: names.clone().into(), zones: Zones::default() };
             let before = (!old.is_empty()).then(|| file(route, old));
-            let news = route_news(("a@.service", before.as_ref(), &file(route, new)), &certified);
+            let news =
+                route_news(("a@.service", before.as_ref(), &file(route, new)), &certified).pop();
             assert!(format!("{news:?}").starts_with(expected), "{route} {old} {new}: {news:?}");
         }
     }

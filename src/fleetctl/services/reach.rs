@@ -7,12 +7,14 @@ use fleet_api::wire::UnitFile;
 use fleet_api::wire::isolation::is_on_loopback;
 use fleet_api::wire::service::SECTION;
 use rpc::wire::firewall::{Opening, WEB_PORTS, listed};
+use stacks::state::options_of;
 
 impl Session {
     /// Prints a line for each published port. Only a secured cluster has reports of its machines.
     pub(crate) async fn show_reach(&mut self, unit: &str, file: &UnitFile) {
+        let published = file.values(SECTION, "Publish").filter_map(|it| it.parse().ok());
         let ports: Vec<Opening> =
-            file.values(SECTION, "Publish").filter_map(|it| it.parse().ok()).collect();
+            published.chain(options_of(unit, file).cluster_ports().map(Opening::from)).collect();
         let Some(vault) = self.vault.as_ref().filter(|_| !ports.is_empty()) else { return };
         let Ok(Some(service)) = self.client.service(unit).await else { return };
 

@@ -4,6 +4,7 @@
 
 pub mod backups;
 pub mod calls;
+pub mod dns;
 pub mod firewall;
 pub mod isolation;
 pub mod keys_v2;

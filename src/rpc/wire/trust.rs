@@ -299,6 +299,11 @@ impl Client {
         }
     }
 
+    /// Returns `true` for a worker whose token lets it serve sites.
+    pub fn is_balancer(&self) -> bool {
+        self.metadata.get("balancer").is_some_and(|value| value == "true")
+    }
+
     /// Returns `true` if its certificates have ended at a Unix time.
     pub fn has_expired(&self, now: u64) -> bool {
         self.expires.is_some_and(|end| end <= now)

@@ -72,8 +72,11 @@ pub(super) fn add(
     let command: Vec<_> = command.into_iter().map(word).collect();
     draft.set("HealthCheck", format_args!("exec:{}", in_container(CONTAINER, &command)));
 
-    let (exact, rounded) = (times(check, Edition::Present)?, times(check, Edition::Second)?);
-    draft.has_exact_times = exact != rounded;
+    let exact = times(check, Edition::Present)?;
+    let rounded = times(check, Edition::Second)?;
+    if exact != rounded {
+        draft.lack_of_second = Some("its check has whole seconds, and takes a zero for one,");
+    }
     for (key, value) in if context.edition == Edition::Present { exact } else { rounded } {
         draft.set(key, value);
     }
@@ -103,7 +106,8 @@ fn times(check: &Item, edition: Edition) -> Result<[(&'static str, String); 4], 
         time => format!("{}s", time.as_secs().max(1)),
     };
 
-    let (interval, timeout) = (of("interval", CHECK_TIME)?, of("timeout", CHECK_TIME)?);
+    let interval = of("interval", CHECK_TIME)?;
+    let timeout = of("timeout", CHECK_TIME)?;
     let retries = match retries(check)? {
         0 if is_exact => RETRIES,
         count => count.max(1),

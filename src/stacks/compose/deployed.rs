@@ -20,7 +20,8 @@ pub(super) const STAMP_KEY: &str = "X-Pulled";
 pub(super) enum Edition {
     /// Those of release 0.2.0.
     First,
-    /// Those of 0.3.0, which leaves private values in commands and copies, and rounds the times of a check.
+    /// Those of 0.3.0, which leaves private values in commands and copies, rounds the times of a check, and drops some
+    /// of Traefik's middlewares.
     Second,
     Present,
 }
@@ -86,18 +87,14 @@ pub(super) fn choose(
     (first, second): (Option<UnitFile>, Option<Finished<'_>>),
     notes: &mut Notes,
 ) -> Service {
-    if let Some(second) = second.filter(|_| present.differs_from_second)
+    if let Some(second) = second
+        && let Some(lack) = present.lack_of_second
         && let Some(deployed) = context.deployed(&present.service.key)
     {
         let mut own = Notes::default();
         let open = choose_among(context, second, first.clone(), &mut own);
         if is_same(deployed, &open.file) && open.rescued.is_empty() {
             notes.warnings.extend(own.warnings);
-            let lack = if present.hides {
-                "workers can read its variables and files"
-            } else {
-                "its check has whole seconds, and takes a zero for one,"
-            };
             notes.warn(present.item.note(format!(
                 "its deployed unit stays, so that it does not restart; {lack} until its next change, such as a new label",
             )));

@@ -17,7 +17,6 @@ use crate::compose::{
 };
 use base::docker::image_name::registry_of;
 pub(super) use base::docker::run_line::DOCKER;
-use base::route::Route;
 use fleet_api::wire::guards::{Circumstances, guarded};
 use fleet_api::wire::isolation::Membership;
 use fleet_api::wire::service::SECTION;
@@ -169,15 +168,15 @@ pub(super) struct Draft {
     pub(super) needs: BTreeMap<String, bool>,
     /// TCP ports of the container.
     pub(super) ports: BTreeSet<String>,
-    /// Values of `-p`, by those of `Publish=`.
+    /// Values of `-p`, by those of `Publish=`. A `ClusterPort` is among them, so that a deploy tries it too.
     pub(super) mappings: BTreeMap<String, String>,
     pub(super) secrets: BTreeMap<String, Secret>,
     /// Secrets that somebody else has set.
     pub(super) outer_secrets: BTreeSet<String>,
     pub(super) has_private_values: bool,
     pub(super) private: Private,
-    /// `true` if the second edition gives its check other times.
-    pub(super) has_exact_times: bool,
+    /// Effect that the second edition lacks, as a clause.
+    pub(super) lack_of_second: Option<&'static str>,
     /// Effects that the first edition lacks, each as a clause.
     pub(super) improvements: BTreeSet<&'static str>,
 }
@@ -187,10 +186,8 @@ pub(super) struct Finished<'a> {
     pub(super) service: Service,
     pub(super) improvements: BTreeSet<&'static str>,
     pub(super) directories: Vec<Directory>,
-    /// `true` if private values have left its unit.
-    pub(super) hides: bool,
-    /// `true` if its unit is another one in the second edition.
-    pub(super) differs_from_second: bool,
+    /// Effect that its unit lacks in the second edition, as a clause; `None` if that is the same.
+    pub(super) lack_of_second: Option<&'static str>,
     /// Its place.
     pub(super) item: &'a Item,
 }
@@ -301,6 +298,7 @@ impl Draft {
         let (unit, file) = lines.into_unit(&format!("{name}{end}.service"), circumstances, item)?;
         let fallback = context.deployed(&self.key).and_then(|file| self.amendment.apply(file));
 
+        let hides = self.private.has_moved;
         let Self { key, image, build, secrets, has_private_values, pull_policy, .. } = self;
         let service = Service {
             key,
@@ -328,8 +326,9 @@ impl Draft {
             service,
             improvements: self.improvements,
             directories: self.directories,
-            hides: self.private.has_moved,
-            differs_from_second: self.private.has_moved || self.has_exact_times,
+            lack_of_second: hides
+                .then_some("workers can read its variables and files")
+                .or(self.lack_of_second),
             item,
         })
     }
@@ -476,8 +475,7 @@ impl Lines {
         }
         let options = ServiceOptions::read(&name, &file).map_err(|error| item.note(error))?;
         let options = options.unwrap_or_default();
-        let rules = Route::parse(&options.frontend.route).map_or_default(|route| route.0);
-        if rules.iter().any(|rule| rule.host() == Some("")) {
+        if options.frontend.names().contains("") {
             return Err(item.note("its route has an empty host; perhaps a variable is not set"));
         }
         Ok((name, guarded(file, &options, circumstances)))

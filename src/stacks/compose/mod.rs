@@ -32,6 +32,7 @@ mod private;
 mod privileges;
 mod project;
 mod restart;
+mod routes;
 mod service;
 mod stack;
 mod tags;

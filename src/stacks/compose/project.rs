@@ -85,7 +85,7 @@ impl Project<'_> {
         }
     }
 
-    fn text(&self, path: &str, item: &Item) -> Result<Option<String>, Note> {
+    pub(super) fn text(&self, path: &str, item: &Item) -> Result<Option<String>, Note> {
         let Some(bytes) = self.bytes(path, item)? else { return Ok(None) };
         let text = base::text::decode(&bytes).map_err(|error| self.file(path).note(error))?;
         Ok(Some(text.replace("\r\n", "\n")))

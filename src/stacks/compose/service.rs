@@ -6,10 +6,12 @@ use crate::compose::draft::{Context, Draft, Kind, Network};
 use crate::compose::mounts::Mounts;
 use crate::compose::tree::{Item, Value};
 use crate::compose::{
-    Note, Notes, advice, build, checks, flags, networks, peers, placement, ports, traefik, unused,
+    Note, Notes, advice, build, checks, flags, networks, peers, placement, ports, routes, traefik,
+    unused,
 };
 use base::docker::RESOLVER;
 use fleet_api::wire::pace;
+use fleet_api::wire::routes::DOWN_PAGE_KEY;
 use fleet_api::wire::service::TIME_MAX;
 use fleet_api::wire::service::is_dns_name;
 
@@ -69,7 +71,7 @@ pub(super) fn read(
         flags::add_command(&mut draft, service, notes),
         flags::add_environment(&mut draft, context, service, notes),
         needs(&mut draft, service),
-        labels(&mut draft, service, middlewares, notes),
+        labels(&mut draft, context, (service, middlewares), notes),
     ];
     notes.refusals.extend(results.into_iter().filter_map(Result::err));
     for (key, item) in notes.take(service.entries()).unwrap_or_default() {
@@ -80,7 +82,7 @@ pub(super) fn read(
     }
     Mounts::add_all(&mut draft, context, service, notes);
     traefik::guess_port(&mut draft, service, notes);
-    notes.take(own_options(&mut draft, service));
+    notes.take(own_options(&mut draft, context, service));
     checks::add_default(&mut draft, context, service, notes);
     unused::warn(service, notes);
     if context.is_isolated {
@@ -217,8 +219,8 @@ fn needs(draft: &mut Draft, service: &Item) -> Result<(), Note> {
 
 fn labels(
     draft: &mut Draft,
-    service: &Item,
-    middlewares: &traefik::Objects,
+    context: &Context<'_>,
+    (service, middlewares): (&Item, &traefik::Objects),
     notes: &mut Notes,
 ) -> Result<(), Note> {
     let labels = traefik::labels(service)?;
@@ -240,7 +242,7 @@ fn labels(
         let why = "`Route` replaces these middlewares; give `x-service` its own `Allow` or `Login`, or remove the label";
         return dropped.map_or(Ok(()), |item| Err(item.note(why)));
     }
-    traefik::add_route(draft, &labels, middlewares, notes)
+    traefik::add_routes(draft, context, (&labels, middlewares), notes)
 }
 
 fn deploy(draft: &mut Draft, deploy: &Item, notes: &mut Notes) -> Result<(), Note> {
@@ -306,11 +308,15 @@ fn resources(draft: &mut Draft, all: &Item) -> Result<(), Note> {
 }
 
 /// Applies `x-service`, and gives a route its port.
-fn own_options(draft: &mut Draft, service: &Item) -> Result<(), Note> {
+fn own_options(draft: &mut Draft, context: &Context<'_>, service: &Item) -> Result<(), Note> {
     for (key, item) in service.get("x-service").map(Item::entries).transpose()?.unwrap_or_default()
     {
         if item.list().is_empty() {
             return Err(item.note("it has no value"));
+        }
+        if key == "Routes" {
+            routes::add_further(draft, item)?;
+            continue;
         }
         if item.list().iter().all(Item::is_left_empty) {
             continue;
@@ -323,6 +329,9 @@ fn own_options(draft: &mut Draft, service: &Item) -> Result<(), Note> {
                     draft.kind = Kind::Job;
                     draft.set(key, value.text()?.trim());
                 }
+                "Route" => routes::add_rule(draft, key, value)?,
+                DOWN_PAGE_KEY => routes::add_down_page(draft, context, value)?,
+                "ClusterPort" => routes::add_cluster_port(draft, value)?,
                 "Networks" | "Internal" => return Err(item.note("the key `networks` sets this")),
                 // Without isolation, it reaches all ports.
                 "MachinePorts" if !draft.membership.is_isolated() => {}

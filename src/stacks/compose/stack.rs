@@ -131,7 +131,7 @@ fn fill(
     let mut second = BTreeMap::new();
     if present
         .iter()
-        .any(|it| it.differs_from_second && context.deployed(&it.service.key).is_some())
+        .any(|it| it.lack_of_second.is_some() && context.deployed(&it.service.key).is_some())
     {
         let context = Context { edition: Edition::Second, ..context };
         let all = read_all(&context, &active, &inactive, &mut Notes::default())?;

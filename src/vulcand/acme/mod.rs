@@ -40,7 +40,7 @@ const LOOK_INTERVAL: Duration = Duration::from_mins(1);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The same if the store does not let this balancer write, as on a worker, or if it has the wrong seal key.
 const DENIED_DELAY: Duration = Duration::from_mins(10);
-/// Timeout for a whole order.
+/// Timeout for a whole order by HTTP-01.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(110);
 /// Timeout for the question about a renewal.
 const ADVICE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -226,8 +226,16 @@ impl Acme {
             http: &self.http,
             seal_key,
             wish,
+            name,
+            by_dns: claimed.goes_by_dns(wish),
         };
-        let ordered = timeout(ORDER_TIMEOUT, ordering.run(name)).await;
+        let limit = if ordering.by_dns {
+            Duration::from_secs(plan::CLAIM_BY_DNS - 10)
+        } else {
+            ORDER_TIMEOUT
+        };
+        let ordered = timeout(limit, ordering.run()).await;
+        ordering.withdraw_proof().await;
         let ordered = ordered
             .unwrap_or_else(|_| Err(Failure::new(Setback::Refusal(0), "the order has timed out")));
         let proved = ordered.and_then(|pair| {

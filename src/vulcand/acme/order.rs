@@ -1,4 +1,4 @@
-//! One order of a certificate, with the challenge HTTP-01 (RFC 8555).
+//! One order of a certificate, with the challenge HTTP-01 or DNS-01 (RFC 8555).
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -22,8 +22,10 @@ use base::exit::chain;
 use base::http::client::{HttpClient, Request};
 use base::sha256::Sha256;
 use base::url::Url;
+use base::wait;
 use rpc::document;
 use rpc::keys::{Delete, Expect, Keys, KeysFailure, Write};
+use rpc::wire::dns::{PROOFS, Proof, ProofState};
 
 /// Timeout for one request to the CA.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -31,6 +33,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const SPREAD_TIME: Duration = Duration::from_secs(1);
 /// Time between two attempts to fetch a certificate. The timeout of the order ends them.
 const FETCH_DELAY: Duration = Duration::from_secs(2);
+/// Time for the member that keeps the DNS records to take a proof, and then for the name servers to get it.
+const KEEPER_TIMEOUT: Duration = Duration::from_secs(30);
+const PROOF_TIMEOUT: Duration = Duration::from_mins(3);
 const CHALLENGE_TTL: Duration = Duration::from_mins(10);
 /// Longest text of a CA that is kept.
 const CHARACTERS_MAX: usize = 500;
@@ -155,19 +160,20 @@ pub(super) struct Ordering<'a> {
     pub(super) http: &'a HttpClient,
     pub(super) seal_key: &'a SealKey,
     pub(super) wish: &'a Wish,
+    pub(super) name: &'a str,
+    pub(super) by_dns: bool,
 }
 
 impl Ordering<'_> {
     /// Returns a new private key with its certificates.
-    pub(super) async fn run(&self, name: &str) -> Result<KeyPair, Failure> {
+    pub(super) async fn run(&self) -> Result<KeyPair, Failure> {
         let account = self.account().await?;
-        let begun = account.new_order(&NewOrder::new(&[Identifier::Dns(name.to_owned())])).await;
+        let begun =
+            account.new_order(&NewOrder::new(&[Identifier::Dns(self.name.to_owned())])).await;
         if let Err(instant_acme::Error::Api(problem)) = &begun
             && ["accountDoesNotExist", "unauthorized"].iter().any(|kind| is(problem, kind))
         {
-            // The role of a balancer allows no recursive removal.
-            let one = Delete { recursive: false, dir: false, expect: Expect::Anything };
-            self.keys.delete(&self.account_path(), one).await?;
+            self.remove(&self.account_path()).await?;
         }
         let mut order = begun?;
         self.answer_challenges(&mut order).await?;
@@ -231,7 +237,6 @@ impl Ordering<'_> {
         Ok(account)
     }
 
-    /// Gives all balancers the answers, since the CA may ask any of them.
     async fn answer_challenges(&self, order: &mut Order) -> Result<(), Failure> {
         let mut all = order.authorizations();
         while let Some(authorization) = all.next().await {
@@ -239,21 +244,80 @@ impl Ordering<'_> {
             if authorization.status != AuthorizationStatus::Pending {
                 continue;
             }
-            let challenge = authorization.challenge(ChallengeType::Http01);
-            let mut challenge = challenge
-                .ok_or_else(|| Failure::new(Setback::Refusal(0), "the CA offers no HTTP-01"))?;
-            // A token may begin with `_`, which would hide its key.
-            let id = digest(&challenge.token);
-            let path = format!("{}/challenges/{id}", self.prefix);
-            let value = Challenge {
-                id,
-                key_authorization: challenge.key_authorization().as_str().to_owned(),
+            let (kind, name) = if self.by_dns {
+                (ChallengeType::Dns01, "DNS-01")
+            } else {
+                (ChallengeType::Http01, "HTTP-01")
             };
-            self.keys.put(&path, Write::set(json::text(&value)).with_ttl(CHALLENGE_TTL)).await?;
-            sleep(SPREAD_TIME).await;
+            let lacking = || Failure::new(Setback::Refusal(0), &format!("the CA offers no {name}"));
+            let mut challenge = authorization.challenge(kind).ok_or_else(lacking)?;
+
+            let answer = challenge.key_authorization();
+            if self.by_dns {
+                self.publish_proof(answer.dns_value()).await?;
+            } else {
+                self.share_answer(&challenge.token, answer.as_str()).await?;
+            }
             challenge.set_ready().await?;
         }
         Ok(())
+    }
+
+    /// Gives all balancers the answer, since the CA may ask any of them.
+    async fn share_answer(&self, token: &str, answer: &str) -> Result<(), Failure> {
+        // A token may begin with `_`, which would hide its key.
+        let id = digest(token);
+        let path = format!("{}/challenges/{id}", self.prefix);
+        let value = Challenge { id, key_authorization: answer.to_owned() };
+        self.keys.put(&path, Write::set(json::text(&value)).with_ttl(CHALLENGE_TTL)).await?;
+        sleep(SPREAD_TIME).await;
+        Ok(())
+    }
+
+    fn proof_path(&self) -> String {
+        format!("{}/{PROOFS}/{}", self.prefix, digest(self.name))
+    }
+
+    /// Lets the member that keeps the DNS records publish a text, and waits until all name servers have it. The CA has
+    /// not been asked by then, so a failure counts against none of its limits.
+    async fn publish_proof(&self, text: String) -> Result<(), Failure> {
+        let (path, proof) = (
+            self.proof_path(),
+            Proof { name: self.name.to_owned(), text, state: ProofState::Asked },
+        );
+        self.keys.put(&path, Write::json(&proof).with_ttl(CHALLENGE_TTL)).await?;
+
+        let look = || document::parsed::<Proof>(self.keys, &path);
+        let state_of = |found: Option<Proof>| found.map_or_default(|proof| proof.state);
+        let mut state = state_of(
+            wait::until(KEEPER_TIMEOUT, look, |it| state_of(it.clone()) != ProofState::Asked)
+                .await?,
+        );
+        if matches!(state, ProofState::Waiting(_)) {
+            let has_ended =
+                |found: &Option<Proof>| !matches!(state_of(found.clone()), ProofState::Waiting(_));
+            state = state_of(wait::until(PROOF_TIMEOUT, look, has_ended).await?);
+        }
+
+        let why = match state {
+            ProofState::Published => return Ok(()),
+            ProofState::Asked => "no member keeps the DNS records".to_owned(),
+            ProofState::Waiting(why) | ProofState::Refused(why) => why,
+        };
+        Err(Failure::new(Setback::Outage, &format!("the proof by DNS has failed: {why}")))
+    }
+
+    /// Lets that member remove the text. The key's TTL does the same later.
+    pub(super) async fn withdraw_proof(&self) {
+        if self.by_dns {
+            self.remove(&self.proof_path()).await.ok();
+        }
+    }
+
+    /// The role of a balancer allows no recursive removal.
+    async fn remove(&self, path: &str) -> Result<(), KeysFailure> {
+        let one = Delete { recursive: false, dir: false, expect: Expect::Anything };
+        self.keys.delete(path, one).await.map(drop)
     }
 }
 

@@ -6,12 +6,13 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use crate::certificates::{Certificate, Wish};
+use crate::certificates::{Certificate, Proofs, Wish};
 use crate::config::Config;
 use crate::table::Table;
-use crate::wire::{CertificateRecord, Kind, Object};
+use crate::wire::{CertificateRecord, Key, Kind, Object};
 use base::clock::Timestamp;
 use base::route::options::is_public;
+use base::route::{Rule, wildcard_of};
 use base::sha256::Sha256;
 
 /// First and longest delay after a refusal, in seconds.
@@ -29,6 +30,8 @@ const YOUNG: u64 = 36 * 3600;
 const RETRY_AFTER_MAX: u64 = 7 * 24 * 3600;
 /// Seconds for which no other balancer takes an order over, even for the shortest certificate.
 const CLAIM_MIN: u64 = 15;
+/// The same for an order that may wait for name servers.
+pub(super) const CLAIM_BY_DNS: u64 = 300;
 /// Seconds between two orders of the cluster, once the burst is used up.
 const ORDER_INTERVAL: u64 = 40;
 const ORDER_BURST: u64 = 250;
@@ -42,8 +45,20 @@ pub(crate) fn wishes(config: &Config, table: &Table, now: Timestamp) -> BTreeMap
     let mut all = BTreeMap::new();
     if let Some(wish) = issuer {
         let rules = table.frontends.values().flat_map(|frontend| &frontend.policy.route.0);
-        let names = rules.filter_map(|rule| rule.host().filter(|name| is_public(name)));
-        all.extend(names.map(|name| (name.to_owned(), wish.clone())));
+        let names = rules
+            .filter_map(Rule::name)
+            .chain(config.zones().into_iter().flat_map(|it| it.wildcards.clone()));
+        for name in names.filter(|name| is_public(name.trim_prefix("*."))) {
+            let proofs =
+                match (config.zones().and_then(|zones| zones.of(&name)), name.starts_with('*')) {
+                    (None, true) => continue,
+                    (None, false) => Proofs::Http,
+                    (Some(_), true) => Proofs::Dns,
+                    (Some(_), false) => Proofs::Both,
+                };
+            all.insert(name, Wish { proofs, ..wish.clone() });
+        }
+        leave_to_wildcards(&mut all, config, table, now);
     }
     all.extend(config.list(Kind::Host, "").into_iter().filter_map(|(name, entry)| {
         let Object::Host(host) = &entry.object else { return None };
@@ -54,6 +69,38 @@ pub(crate) fn wishes(config: &Config, table: &Table, now: Timestamp) -> BTreeMap
     }));
     all.retain(|name, _| !table.certificates.has_own(name, now));
     all
+}
+
+/// Removes the names that a wildcard serves, or is about to. If its orders fail, they get their own in time.
+fn leave_to_wildcards(
+    all: &mut BTreeMap<String, Wish>,
+    config: &Config,
+    table: &Table,
+    now: Timestamp,
+) {
+    let is_fine = |wildcard: &String| {
+        let record = config.get(&Key::new(Kind::Certificate, wildcard)).map(|entry| &entry.object);
+        let has_failed =
+            matches!(record, Some(Object::Certificate(record)) if !record.failure.is_empty());
+        !has_failed
+            || table.certificates.ordered.get(wildcard).is_some_and(|own| !own.ends_soon(now))
+    };
+    let wildcards: BTreeMap<_, _> = all
+        .keys()
+        .filter(|name| name.starts_with('*'))
+        .map(|name| (name.clone(), is_fine(name)))
+        .collect();
+
+    all.retain(|name, wish| {
+        match wildcard_of(name).filter(|any| any != name).and_then(|any| wildcards.get(&any)) {
+            Some(is_fine) => {
+                // A TXT record below the name would take it away from the wildcard's addresses (RFC 4592).
+                wish.proofs = Proofs::Http;
+                !is_fine
+            }
+            None => true,
+        }
+    });
 }
 
 /// Way in which an order has failed.
@@ -113,8 +160,18 @@ impl CertificateRecord {
         let (attempts, outages) =
             if self.asked_url == wish.directory { (self.attempts, self.outages) } else { (0, 0) };
         let attempts = attempts.saturating_add(1);
-        let retry_at = now + self.delay(AFTER_REFUSAL, attempts, now).max(CLAIM_MIN);
+        let least = if wish.proofs == Proofs::Http { CLAIM_MIN } else { CLAIM_BY_DNS };
+        let retry_at = now + self.delay(AFTER_REFUSAL, attempts, now).max(least);
         Self { asked_url: wish.directory.clone(), attempts, outages, retry_at, ..self.clone() }
+    }
+
+    /// Returns `true` if the order of a claimed record proves its name by DNS.
+    pub(super) const fn goes_by_dns(&self, wish: &Wish) -> bool {
+        match wish.proofs {
+            Proofs::Http => false,
+            Proofs::Dns => true,
+            Proofs::Both => self.attempts % 2 != self.outages % 2,
+        }
     }
 
     /// Returns the record of a new certificate. With a wrong clock that would be due at once, so it has a delay too.
@@ -267,6 +324,19 @@ mod tests {
         };
         let after_outage = (0..9).fold(valid(0, 0), |record, _| fail(record, Setback::Outage));
         assert_eq!(fail(after_outage, Setback::Refusal(0)).retry_at, 120);
+    }
+
+    #[test]
+    fn dns_and_http_take_turns_after_failures() {
+        let wish = Wish { proofs: Proofs::Both, ..Wish::new("", "").unwrap() };
+        let mut record = valid(0, 0);
+        let ways = [Setback::Outage, Setback::Refusal(0), Setback::Refusal(0), Setback::Outage]
+            .map(|setback| {
+                let claimed = record.claimed(&wish, 0);
+                record = claimed.clone().failed(setback, String::new(), 0);
+                claimed.goes_by_dns(&wish)
+            });
+        assert_eq!(ways, [true, false, true, false]);
     }
 
     #[test]

@@ -135,7 +135,7 @@ impl Breaker {
             Fallback::Redirect { url, keeps_path } => {
                 let path = if *keeps_path { request.head.uri.path() } else { "" };
                 let whole = HeaderValue::from_bytes(&[url.as_bytes(), path.as_bytes()].concat());
-                Answer::redirect(whole.unwrap_or_else(|_| url.clone()))
+                Answer::redirect(StatusCode::FOUND, whole.unwrap_or_else(|_| url.clone()))
             }
         })
     }

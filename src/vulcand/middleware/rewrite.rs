@@ -29,7 +29,8 @@ pub(super) struct Rewrite {
     /// `true` if it begins with `^/`, and so is meant for the path.
     is_of_path: bool,
     replacement: Vec<Piece>,
-    redirects: bool,
+    /// Status of its redirects; `None` if the server gets the new URL.
+    redirect: Option<StatusCode>,
 }
 
 impl Rewrite {
@@ -53,7 +54,18 @@ impl Rewrite {
         let regex =
             base::route::regex(&settings.regexp).map_err(|why| ObjectError::Regex(why.into()))?;
         let is_of_path = settings.regexp.trim_start_matches("(?i)").starts_with("^/");
-        Ok(Self { regex, is_of_path, replacement, redirects: settings.redirect })
+
+        let redirect = match (settings.redirect, settings.status_code) {
+            (redirects, None) => redirects.then_some(StatusCode::FOUND),
+            (true, Some(code @ (301..=303 | 307 | 308))) => StatusCode::from_u16(code).ok(),
+            (_, Some(_)) => {
+                return Err(ObjectError::Invalid(
+                    "StatusCode",
+                    "needs `Redirect`, and is 301, 302, 303, 307 or 308",
+                ));
+            }
+        };
+        Ok(Self { regex, is_of_path, replacement, redirect })
     }
 
     pub(super) fn before(&self, request: &mut Passing<'_>) -> Option<Answer> {
@@ -83,8 +95,8 @@ impl Rewrite {
         let (Ok(uri), Ok(location)) = (Uri::try_from(&*new), HeaderValue::from_bytes(&new)) else {
             return Some(Answer::error(StatusCode::BAD_REQUEST, "the rewritten URL is not valid"));
         };
-        if self.redirects {
-            return Some(Answer::redirect(location));
+        if let Some(status) = self.redirect {
+            return Some(Answer::redirect(status, location));
         }
         request.head.uri = crate::proxy::origin_form(&uri);
         None

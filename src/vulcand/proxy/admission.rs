@@ -1,5 +1,6 @@
 //! Decides whether a request gets to a server: its frontend, the redirect to HTTPS, and the middlewares.
 
+use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 
 use http::request::Parts;
@@ -11,10 +12,27 @@ use crate::proxy::{Answer, headers};
 use crate::table::{Found, Table};
 use base::clock::{Clock as _, SystemClock};
 use base::route::Target;
+use rpc::balancers::{LEAVING, PROBE_HOST, SERVING};
 
 /// Start of the paths at which a CA checks that the cluster has a name (RFC 8555, section 8.3).
 const CHALLENGES: &str = "/.well-known/acme-challenge/";
 const HTTP_PORT: u16 = 80;
+
+/// Answers the member that keeps the DNS records. With ACME, visitors need port 80 and the certificates.
+pub(super) fn probe(head: &Parts, client: &Client) -> Option<Answer> {
+    head.headers.get(header::HOST).filter(|host| *host == PROBE_HOST)?;
+    let is_http_port = client.entrance.door.borrow().port.number == Some(HTTP_PORT);
+    let Table { is_known, has_acme, redirects, .. } = *client.proxy().table.read();
+
+    let (status, text) = if !is_known || (has_acme && !(redirects && is_http_port)) {
+        (StatusCode::SERVICE_UNAVAILABLE, "not ready at this port\n")
+    } else if client.proxy().settings.stop_mark.as_deref().is_some_and(Path::exists) {
+        (StatusCode::SERVICE_UNAVAILABLE, LEAVING)
+    } else {
+        (StatusCode::OK, SERVING)
+    };
+    Some(Answer::of(status, Some(HeaderValue::from_static("text/plain")), text.into()))
+}
 
 /// Finds the frontend of a request.
 pub(super) fn route(head: &Parts, client: &Client) -> Result<Found, Answer> {
@@ -79,10 +97,7 @@ fn check_plain_text(
 fn to_https(head: &Parts, host: &str, table: &Table) -> Option<Answer> {
     table.certificates.find(host, SystemClock.now())?;
     let location = format!("https://{host}{}", head.uri.path_and_query()?).try_into().ok()?;
-    Some(
-        Answer::of(StatusCode::PERMANENT_REDIRECT, None, "".into())
-            .with(header::LOCATION, location),
-    )
+    Some(Answer::redirect(StatusCode::PERMANENT_REDIRECT, location))
 }
 
 fn is_trusted(client: &Client, found: &Found) -> bool {

@@ -3,6 +3,8 @@
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 
+const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
+
 #[derive(Debug)]
 pub(crate) struct Answer(pub(super) Box<Response<Bytes>>);
 
@@ -33,8 +35,8 @@ impl Answer {
         answer
     }
 
-    pub(crate) fn redirect(location: HeaderValue) -> Self {
-        Self::of(StatusCode::FOUND, None, Bytes::new()).with(header::LOCATION, location)
+    pub(crate) fn redirect(status: StatusCode, location: HeaderValue) -> Self {
+        Self::of(status, None, Bytes::new()).with(header::LOCATION, location)
     }
 
     pub(crate) fn with(mut self, name: HeaderName, value: HeaderValue) -> Self {
@@ -45,6 +47,24 @@ impl Answer {
     pub(super) fn blaming(mut self, server: &impl ToString, why: String) -> Self {
         self.0.extensions_mut().insert(Blame { server: server.to_string(), why });
         self
+    }
+
+    /// Turns the error for a site that is down into a page for a browser: the owner's, or else a plain one.
+    pub(super) fn into_down_page(mut self, page: Option<&Bytes>) -> Self {
+        if !matches!(self.0.status().as_u16(), 502..=504) {
+            return self;
+        }
+
+        if let Some(page) = page {
+            self.0.extensions_mut().remove::<Sentence>();
+            *self.0.body_mut() = page.clone();
+        } else if self.0.status() == StatusCode::SERVICE_UNAVAILABLE {
+            self.0
+                .extensions_mut()
+                .insert(Sentence("This site is down at the moment. Please try again later."));
+        }
+        self.with(header::CONTENT_TYPE, HTML)
+            .with(header::CACHE_CONTROL, HeaderValue::from_static("no-store"))
     }
 
     /// Turns an error into a page for a browser.
@@ -58,6 +78,6 @@ impl Answer {
              <h1>{status}</h1>\n<p>{cause}</p>\n"
         )
         .into();
-        self.with(header::CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8"))
+        self.with(header::CONTENT_TYPE, HTML)
     }
 }

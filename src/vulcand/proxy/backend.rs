@@ -6,16 +6,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use http::{HeaderValue, StatusCode};
 use parking_lot::{Mutex, MutexGuard};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
-use crate::proxy::upstream::{Connection, reach};
+use crate::proxy::upstream::{Connection, machine_answers};
 use crate::proxy::{Answer, Endpoint, Proxy, Transport};
 use crate::stats::{Outcome, Stats};
 use crate::usage::Use;
+use base::net::Net;
 use base::sha256::Sha256;
 use base::url::Origin;
+use rpc::balancers::REFUSING_PORT;
 
 /// Time for which a server is left out after its first failure. It doubles with each further one.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -29,11 +33,14 @@ const OVERDUE_MAX: u32 = 3;
 /// Time for which an idle connection is kept.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
 /// Time without any response after which a server with a waiting request is probed.
-pub(super) const SILENCE: Duration = Duration::from_millis(500);
-/// Timeout of a probe. It allows for one lost packet.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const SILENCE: Duration = Duration::from_millis(250);
+/// Milliseconds after which a probe dials a server, and the time at which it ends. Both allow for lost packets. An
+/// instance of a service is near, and its kernel is asked first.
+const PROBE: (&[u64], Duration) = (&[0], Duration::from_secs(2));
+const PROBE_OF_INSTANCE: (&[u64], Duration) = (&[200, 400], Duration::from_millis(700));
 /// Time after which a server that has not answered its probe gets requests only if there is no other.
 const PROBE_LATE: Duration = Duration::from_millis(250);
+/// Least time between two probes that reach the server itself, whose queue may be short.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
@@ -69,6 +76,21 @@ impl Proxy {
             };
             Answer::error(status, "the backend has no server")
         })
+    }
+
+    /// Returns `true` if a backend has a server beside this one and the `tried` ones, whose machine is not lost.
+    pub(super) fn has_other(&self, backend: &str, own: &Server, tried: &[Origin]) -> bool {
+        let is_other = |server: &Arc<Server>| {
+            let origin = &server.endpoint.origin;
+            *origin != own.endpoint.origin
+                && !tried.contains(origin)
+                && !server.health.lock().is_lost
+        };
+        self.table
+            .read()
+            .backends
+            .get(backend)
+            .is_some_and(|backend| backend.servers.iter().any(is_other))
     }
 
     /// Returns the server for a further attempt.
@@ -110,16 +132,19 @@ impl Backend {
 }
 
 #[derive(Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a finding of its own")]
 pub(crate) struct Health {
     pub(crate) stats: Stats,
     /// End and length of the time for which it is left out; `None` if its last answer has come.
     pub(crate) pause: Option<(Instant, Duration)>,
     answered_at: Option<Instant>,
     probed_at: Option<Instant>,
+    /// `true` if that probe has not reached the server itself, so that the next one may follow soon.
+    was_probe_free: bool,
     /// `true` while that probe has no result, and no request has been answered.
     is_probed: bool,
-    /// Time at which a probe found no machine.
-    vanished_at: Option<Instant>,
+    /// Times of the first and the last probe in a row that found no machine.
+    vanished: Option<(Instant, Instant)>,
     /// `true` while its machine does not answer at all. A request would wait for the timeout of the dial.
     is_lost: bool,
     /// `true` if its last failure was a timeout.
@@ -134,6 +159,13 @@ impl Health {
         (self.overdue >= OVERDUE_MAX && self.answered_at.is_none_or(|at| now - at >= OVERDUE))
             || (self.is_probed && self.probed_at.is_some_and(|at| now - at >= PROBE_LATE))
     }
+}
+
+/// Source of the answer to a probe.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Probed {
+    Kernel,
+    Server,
 }
 
 /// Request that has waited long for its response. It ends when this value is dropped.
@@ -158,7 +190,7 @@ pub(crate) struct Server {
     pub(super) tag: String,
     #[expect(clippy::vec_box, reason = "a connection is large, and moves with each request")]
     idle: Mutex<Vec<Box<Connection>>>,
-    _use: Option<Use>,
+    used: Option<Use>,
 }
 
 impl Server {
@@ -178,7 +210,7 @@ impl Server {
             health,
             host,
             idle: Mutex::default(),
-            _use: used,
+            used,
         }
     }
 
@@ -208,6 +240,7 @@ impl Server {
         if !outcome.is_network_error {
             health.answered_at = Some(outcome.at);
             health.is_lost = false;
+            health.vanished = None;
             health.is_probed = false;
             if health.pause.take().is_some() {
                 tracing::info!(server = %self.endpoint, "server answers again");
@@ -252,10 +285,15 @@ impl Server {
         self.pause(error);
     }
 
-    /// Returns `true` if its machine has vanished after `since`.
-    pub(super) fn has_vanished(self: &Arc<Self>, since: Instant, proxy: &Proxy) -> bool {
+    pub(super) const fn is_of_service(&self) -> bool {
+        self.used.is_some()
+    }
+
+    /// Returns the time for which its machine has been lost, if a probe has shown that after `since`.
+    pub(super) fn lost_for(self: &Arc<Self>, since: Instant, proxy: &Proxy) -> Option<Duration> {
         self.probe_if_silent(proxy);
-        self.health.lock().vanished_at.is_some_and(|at| at > since)
+        let (first, _) = self.health.lock().vanished.filter(|(_, last)| *last > since)?;
+        Some(first.elapsed())
     }
 
     /// Probes a silent server with a new connection. Nothing ends those to a machine that has lost its power.
@@ -263,42 +301,89 @@ impl Server {
         let mut health = self.health.lock();
         let now = Instant::now();
         let is_older = |at: Option<Instant>, time| at.is_none_or(|at| now - at >= time);
-        if is_older(health.answered_at, SILENCE) && is_older(health.probed_at, PROBE_INTERVAL) {
-            health.probed_at = Some(now);
+        let interval = if health.was_probe_free { SILENCE } else { PROBE_INTERVAL };
+        if is_older(health.answered_at, SILENCE) && is_older(health.probed_at, interval) {
+            (health.probed_at, health.was_probe_free) = (Some(now), false);
             health.is_probed = true;
             self.probe(proxy);
         }
     }
 
-    /// Opens a connection. If that takes long, a probe keeps further requests from waiting too.
-    pub(super) async fn connect(self: &Arc<Self>, proxy: &Proxy) -> io::Result<Box<Connection>> {
+    /// Opens a connection. If that takes long, a probe keeps further requests from waiting too. It ends the wait if the
+    /// machine is lost, and the request `has_other` servers.
+    pub(super) async fn connect(
+        self: &Arc<Self>,
+        proxy: &Proxy,
+        has_other: &(dyn Fn() -> bool + Sync),
+    ) -> io::Result<Box<Connection>> {
         let mut opening = pin!(Connection::open(&*proxy.net, &self.endpoint, &self.transport));
-        if let Ok(opened) = timeout(SILENCE, &mut opening).await {
-            return opened;
+        let (began, mut pause) = (Instant::now(), SILENCE);
+        loop {
+            if let Ok(opened) = timeout(pause, &mut opening).await {
+                return opened;
+            }
+            if self.lost_for(began, proxy).is_some() && has_other() {
+                return Err(io::ErrorKind::TimedOut.into());
+            }
+            pause = SILENCE / 2;
         }
-        self.probe_if_silent(proxy);
-        opening.await
     }
 
-    /// Dials it in the background.
+    /// Dials it in the background. A server that refuses may be finishing its last requests.
     fn probe(self: &Arc<Self>, proxy: &Proxy) {
         let server = self.clone();
         let net = proxy.net.clone();
         proxy.tasks.spawn_short(async move {
-            let failure = reach(&*net, &server.endpoint.origin, PROBE_TIMEOUT).await.err();
-            server.health.lock().is_probed = false;
-            // A server that refuses may be finishing its last requests.
-            if let Some(error) = failure.filter(is_silence) {
+            let answered = server.first_answer(&*net).await;
+            let mut health = server.health.lock();
+            health.is_probed = false;
+            health.was_probe_free = answered != Some(Probed::Server);
+
+            if answered.is_none() {
+                let now = Instant::now();
+                health.vanished = Some((health.vanished.map_or(now, |(first, _)| first), now));
+                let is_news = !health.is_lost;
+                drop(health);
                 server.idle.lock().clear();
-                server.health.lock().vanished_at = Some(Instant::now());
-                server.pause_unreached(&error);
-            } else if let Health { pause: Some((until, _)), is_lost: is_lost @ true, .. } =
-                &mut *server.health.lock()
-            {
+                if is_news {
+                    server.pause_unreached(&io::ErrorKind::TimedOut.into());
+                }
+                return;
+            }
+
+            health.vanished = None;
+            if let Health { pause: Some((until, _)), is_lost: is_lost @ true, .. } = &mut *health {
                 *until = Instant::now();
                 *is_lost = false;
             }
         });
+    }
+
+    /// Returns `None` if its machine answers no dial of a probe. A firewall may drop that of the kernel.
+    async fn first_answer(&self, net: &dyn Net) -> Option<Probed> {
+        let origin = &self.endpoint.origin;
+        let (delays, limit) = if self.is_of_service() { PROBE_OF_INSTANCE } else { PROBE };
+        let kernel = self
+            .is_of_service()
+            .then(|| (Probed::Kernel, Origin::tcp(origin.server_name(), REFUSING_PORT), 0));
+        let dials = kernel
+            .into_iter()
+            .chain(delays.iter().map(|delay| (Probed::Server, origin.clone(), *delay)));
+
+        let mut answers = FuturesUnordered::new();
+        for (probed, origin, delay) in dials {
+            let delay = Duration::from_millis(delay);
+            answers.push(async move {
+                sleep(delay).await;
+                machine_answers(net, &origin, limit.saturating_sub(delay)).await.then_some(probed)
+            });
+        }
+        while let Some(answer) = answers.next().await {
+            if answer.is_some() {
+                return answer;
+            }
+        }
+        None
     }
 
     /// Returns the idle connection that was used last.

@@ -5,6 +5,7 @@ use std::io;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::Duration;
 
 use http::{Request, Response, StatusCode, header};
 use hyper::body::Incoming;
@@ -20,6 +21,8 @@ use base::exit::chain;
 
 /// Maximum number of servers that a request is sent to.
 const ATTEMPTS_MAX: u8 = 10;
+/// Time for a lost machine to return, if a request has nowhere else to go.
+const PATIENCE: Duration = Duration::from_secs(2);
 
 /// Head of a response, and the source of its body.
 pub(super) struct Forwarded {
@@ -74,6 +77,24 @@ impl Failure {
     }
 }
 
+/// Alternatives to the wait for a server.
+#[derive(Clone, Copy)]
+struct WayOut<'a> {
+    /// `true` if the request may be sent again.
+    has_spare: bool,
+    /// Returns `true` if another server could get it.
+    has_other: &'a (dyn Fn() -> bool + Sync),
+}
+
+impl WayOut<'_> {
+    /// Returns `true` if a request ends whose server's machine has been lost for some time.
+    fn gives_up(self, time: Duration, server: &Server) -> bool {
+        // An overloaded server fails a probe too, unless the probe asks the kernel.
+        (self.has_spare && (self.has_other)())
+            || (time >= PATIENCE && (self.has_spare || server.is_of_service()))
+    }
+}
+
 /// Server that has failed a request which it has received.
 enum Suspect {
     Broken(Arc<Server>, String),
@@ -115,7 +136,9 @@ pub(super) async fn forward(
         let mut spare = policy.may_repeat(&method).then(|| copy(&request)).flatten();
         let idle = may_reuse.then(|| server.take_idle()).flatten();
         let was_idle = idle.is_some();
-        let mut result = attempt(proxy, &server, idle, request, began, spare.is_some()).await;
+        let has_other = || proxy.has_other(&policy.backend, &server, &tried);
+        let way_out = WayOut { has_spare: spare.is_some(), has_other: &has_other };
+        let mut result = attempt(proxy, &server, idle, request, began, way_out).await;
         let (status, at) = match &result {
             Ok(forwarded) => (forwarded.response.status(), forwarded.at),
             Err(failure) => (failure.answer().0.status(), Instant::now()),
@@ -144,7 +167,8 @@ pub(super) async fn forward(
             }
             Err(Failure::TimedOut) => {
                 // A request that is slow on two servers would be slow on all.
-                repeats &= !suspects.iter().any(|earlier| matches!(earlier, Suspect::Hung(..)));
+                repeats &= policy.has_failover_rule()
+                    && !suspects.iter().any(|earlier| matches!(earlier, Suspect::Hung(..)));
                 suspects.push(Suspect::Hung(server.clone(), began));
             }
             Ok(_) | Err(Failure::Broken(_) | Failure::Invalid(_) | Failure::Vanished) => {}
@@ -194,11 +218,11 @@ async fn attempt(
     idle: Option<Box<Connection>>,
     request: Request<Upload>,
     mut began: Instant,
-    has_spare: bool,
+    way_out: WayOut<'_>,
 ) -> Result<Forwarded, Failure> {
     let mut connection = match idle {
         Some(connection) => connection,
-        None => match Box::pin(server.connect(proxy)).await {
+        None => match Box::pin(server.connect(proxy, way_out.has_other)).await {
             Ok(connection) => {
                 began = connection.used_at;
                 connection
@@ -252,8 +276,7 @@ async fn attempt(
         if matches!(failure, Failure::TimedOut) && deadline + OVERDUE <= now + read {
             overdue.get_or_insert_with(|| server.overdue());
         }
-        // Without a spare, waiting is better: an overloaded server also fails a probe.
-        if server.has_vanished(began, proxy) && has_spare {
+        if server.lost_for(began, proxy).is_some_and(|time| way_out.gives_up(time, server)) {
             return Err(Failure::Vanished);
         }
         look_at = deadline.min(now + SILENCE / 2);

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{sleep, timeout};
-use tokio_util::sync::DropGuard;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::config::{Checked, Config};
 use crate::error::ObjectError;
@@ -16,9 +16,10 @@ use crate::follow::Follower;
 use crate::proxy::client::{Door, Entrance};
 use crate::proxy::{Port, Proxy};
 use crate::proxy::{connection, sockets};
+use crate::relay::{Relayed, Relays};
 use crate::wire::Kind;
 use base::exit::chain;
-use base::net::{Address, Incoming};
+use base::net::{Address, Caller, Incoming, Io};
 
 const HTTPS_PORT: u16 = 443;
 /// Time between two attempts to open a listener.
@@ -35,6 +36,8 @@ pub(crate) enum ListenError {
     Bind { address: String, source: io::Error },
     #[error("the listener {0:?} has the same address")]
     SameAddress(String),
+    #[error("the service {0} has the same port")]
+    SamePort(String),
     #[error(transparent)]
     Settings(ObjectError),
     #[error(transparent)]
@@ -63,7 +66,8 @@ pub(crate) struct Listeners {
     of_acme: Vec<(String, Arc<Port>)>,
     /// By address.
     open: BTreeMap<String, (watch::Sender<Door>, Address, DropGuard)>,
-    /// For each listener of the keys, why it is not open.
+    relays: Relays,
+    /// For each listener of the keys, and each port of a service, why it is not open.
     pub(crate) states: watch::Sender<BTreeMap<String, Option<String>>>,
     /// The listener at which most clients of HTTPS arrive.
     pub(crate) secure: watch::Sender<Option<SecurePort>>,
@@ -84,6 +88,7 @@ impl Listeners {
             });
         Self {
             of_acme: of_acme.collect(),
+            relays: Relays::new(proxy.clone()),
             proxy,
             permits,
             default: None,
@@ -104,7 +109,8 @@ impl Listeners {
         loop {
             let is_known = self.proxy.table.read().is_known;
             let wanted = self.wanted(&follower.config.lock());
-            let are_open = self.apply(wanted).await;
+            let ports = follower.config.lock().services.cluster_ports();
+            let are_open = self.apply(wanted, ports).await;
             if is_known {
                 self.proxy.sockets.close_unused();
             }
@@ -134,13 +140,13 @@ impl Listeners {
     }
 
     /// Returns `true` if all listeners are open.
-    async fn apply(&mut self, wanted: Vec<(String, Arc<Port>)>) -> bool {
+    async fn apply(&mut self, wanted: Vec<(String, Arc<Port>)>, ports: Vec<Relayed>) -> bool {
         let is_wanted = |address: &str| wanted.iter().any(|(_, port)| port.address == address);
         let default = self.default.clone().filter(|port| !is_wanted(&port.address));
         self.open.retain(|at, _| {
             is_wanted(at) || default.as_ref().is_some_and(|port| port.address == *at)
         });
-        let mut states = BTreeMap::new();
+        let mut results = Vec::new();
         let mut owners = BTreeMap::new();
         let default = default.map(|port| ("default".to_owned(), port));
         for (id, port) in wanted.into_iter().chain(default) {
@@ -148,6 +154,12 @@ impl Listeners {
                 owner if *owner == id => self.open(port).await,
                 owner => Err(ListenError::SameAddress(owner.clone())),
             };
+            results.push((id, opened));
+        }
+        results.extend(self.relays.apply(ports).await);
+
+        let mut states = BTreeMap::new();
+        for (id, opened) in results {
             let problem = opened.err().map(|error| chain(&error));
             if problem.is_some() && self.states.borrow().get(&id) != Some(&problem) {
                 tracing::warn!(listener = id, why = problem, "listener is not open");
@@ -180,7 +192,7 @@ impl Listeners {
             return Ok(());
         }
         let incoming = self.proxy.sockets.bind(&address).await;
-        let mut incoming =
+        let incoming =
             incoming.map_err(|source| ListenError::Bind { address: address.clone(), source })?;
         tracing::info!(address = %incoming.local(), "listening");
         let (sender, door) = watch::channel(door);
@@ -188,36 +200,57 @@ impl Listeners {
         self.open.insert(address, (sender, incoming.local(), closed.clone().drop_guard()));
         let entrance =
             Arc::new(Entrance { proxy: self.proxy.clone(), door, closed: closed.clone() });
-        let (permits, stopping) = (self.permits.clone(), self.proxy.tasks.stopping());
-        self.proxy.tasks.spawn_short(async move {
-            closed.run_until_cancelled(accept(&mut *incoming, &entrance, &permits)).await;
-            let stop_mark = entrance.proxy.settings.stop_mark.as_deref();
-            if stopping.is_cancelled() && !stop_mark.is_some_and(Path::exists) {
-                // Clients wait in the queue for the next process.
-                return;
-            }
-            if stopping.is_cancelled() {
-                sockets::ignore_new_clients(&*incoming);
-                timeout(LAST_ACCEPTS, accept(&mut *incoming, &entrance, &permits)).await.ok();
-            }
-            sockets::close(&*incoming);
-        });
-        Ok(())
-    }
-}
-
-/// Accepts connections. Beyond their limit, they wait in the queue of the kernel.
-async fn accept(incoming: &mut dyn Incoming, entrance: &Arc<Entrance>, permits: &Arc<Semaphore>) {
-    loop {
-        match incoming.accept().await {
-            Ok((io, caller)) => {
-                let Ok(permit) = permits.clone().acquire_owned().await else { return };
-                entrance.proxy.tasks.spawn_short(connection::serve(
+        let proxy = self.proxy.clone();
+        serve_socket(
+            &self.proxy,
+            incoming,
+            (self.permits.clone(), closed),
+            move |io, caller, permit| {
+                proxy.tasks.spawn_short(connection::serve(
                     io,
                     entrance.clone(),
                     caller.ip(),
                     permit,
                 ));
+            },
+        );
+        Ok(())
+    }
+}
+
+/// Hands the connections of a socket to `serve` until it is `closed`, each with one of the `permits`.
+pub(crate) fn serve_socket(
+    proxy: &Proxy,
+    mut incoming: Box<dyn Incoming>,
+    (permits, closed): (Arc<Semaphore>, CancellationToken),
+    serve: impl Fn(Box<dyn Io>, Caller, OwnedSemaphorePermit) + Send + Sync + 'static,
+) {
+    let (settings, stopping) = (proxy.settings.clone(), proxy.tasks.stopping());
+    proxy.tasks.spawn_short(async move {
+        closed.run_until_cancelled(accept(&mut *incoming, &permits, &serve)).await;
+        if stopping.is_cancelled() && !settings.stop_mark.as_deref().is_some_and(Path::exists) {
+            // Clients wait in the queue for the next process.
+            return;
+        }
+        if stopping.is_cancelled() {
+            sockets::ignore_new_clients(&*incoming);
+            timeout(LAST_ACCEPTS, accept(&mut *incoming, &permits, &serve)).await.ok();
+        }
+        sockets::close(&*incoming);
+    });
+}
+
+/// Accepts connections. Beyond their limit, they wait in the queue of the kernel.
+async fn accept(
+    incoming: &mut dyn Incoming,
+    permits: &Arc<Semaphore>,
+    serve: &(impl Fn(Box<dyn Io>, Caller, OwnedSemaphorePermit) + Sync),
+) {
+    loop {
+        match incoming.accept().await {
+            Ok((io, caller)) => {
+                let Ok(permit) = permits.clone().acquire_owned().await else { return };
+                serve(io, caller, permit);
             }
             Err(error) => {
                 tracing::warn!(%error, address = %incoming.local(), "cannot accept a connection");

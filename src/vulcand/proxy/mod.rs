@@ -5,7 +5,7 @@
 //!     port        preface      headers    policy     transport                   upload
 //!     sockets     watched_io   admission
 //!                 streams      answer ◀── reply ─▶ access_log
-//!                 batches
+//!                 batches                 └─▶ gzip
 //! ```
 //! `client` has the state that these steps share. An HTTP/1.1 request stays in the task of its client's
 //! connection, which also drives the connection to the server.
@@ -20,6 +20,7 @@ mod batches;
 mod client;
 mod connection;
 mod forward;
+mod gzip;
 mod headers;
 mod listeners;
 mod policy;
@@ -39,6 +40,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::Duration;
 
+use tokio::sync::Semaphore;
+
 pub(crate) use access_log::AccessLog;
 pub(crate) use answer::Answer;
 pub(crate) use backend::{Backend, Server};
@@ -46,14 +49,16 @@ use base::http::client::HttpClient;
 use base::metrics::{Counter, Gauge};
 use base::net::Net;
 use base::tasks::Tasks;
+pub(crate) use gzip::ENCODERS_MAX;
 pub(crate) use headers::{header_value, is_among, origin_form};
-pub(crate) use listeners::{ListenError, Listeners, SecurePort};
+pub(crate) use listeners::{ListenError, Listeners, SecurePort, serve_socket};
 pub(crate) use policy::Policy;
 pub(crate) use port::Port;
 #[cfg(fuzzing)]
 pub use preface::fuzz as fuzz_preface;
 pub(crate) use sockets::Sockets;
 pub(crate) use transport::{Endpoint, Transport};
+pub(crate) use upstream::machine_answers;
 
 use crate::settings::Settings;
 use crate::table::SharedTable;
@@ -73,6 +78,8 @@ pub(crate) struct Proxy {
     pub(crate) unrouted: Counter,
     pub(crate) sockets: Sockets,
     pub(crate) unfinished: Unfinished,
+    /// Has a permit for each further response that may be compressed.
+    pub(crate) encoders: Arc<Semaphore>,
 }
 
 /// Requests that a stop waits for: those that have begun before it.

@@ -1,5 +1,6 @@
 //! Settings of a frontend, and the decision to repeat a request.
 
+use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Method};
 
 use crate::error::ObjectError;
@@ -58,6 +59,8 @@ pub(crate) struct Policy {
     pub(crate) trusts_forwarded: bool,
     /// `false` if servers get their own name as `Host`.
     pub(super) passes_host: bool,
+    pub(super) compresses: bool,
+    pub(super) down_page: Option<Bytes>,
 }
 
 impl Policy {
@@ -88,12 +91,20 @@ impl Policy {
             own_name: header_value("Hostname", &settings.hostname)?,
             trusts_forwarded: settings.trust_forward_header || daemon.trusts_forwarded,
             passes_host: settings.pass_host_header.unwrap_or(true),
+            compresses: settings.compress,
+            down_page: Some(settings.down_page.clone().into())
+                .filter(|page: &Bytes| !page.is_empty()),
         })
     }
 
     /// Returns `false` if no request with this method is sent twice.
     pub(super) fn may_repeat(&self, method: &Method) -> bool {
         self.failover.is_some() || method.is_idempotent()
+    }
+
+    /// Returns `true` if the owner has a rule for repetitions. Only that can repeat a request that a server is working on.
+    pub(super) const fn has_failover_rule(&self) -> bool {
+        self.failover.is_some()
     }
 
     /// Returns `true` if a request that a server may have received should go to another one.

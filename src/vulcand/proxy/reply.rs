@@ -20,11 +20,12 @@ use tokio::time::{Instant, timeout};
 
 use crate::proxy::client::Running;
 use crate::proxy::forward::Forwarded;
+use crate::proxy::gzip::{self, Gzip, Wish};
 use crate::proxy::upload::Progress;
 use crate::proxy::upstream::Connection;
 use crate::proxy::{Answer, Server, headers, streams};
 
-type Polled = Poll<Option<Result<Frame<Bytes>, Box<dyn Error + Send + Sync>>>>;
+pub(super) type Polled = Poll<Option<Result<Frame<Bytes>, Box<dyn Error + Send + Sync>>>>;
 
 /// Body of a response.
 pub(super) struct Reply {
@@ -36,6 +37,7 @@ pub(super) struct Reply {
 enum Source {
     Own(Bytes),
     Server(Download),
+    Compressed(Box<(Download, Gzip)>),
 }
 
 /// The parts of a request that decide the form of its response.
@@ -43,7 +45,7 @@ enum Source {
 pub(super) struct Form {
     version: Version,
     is_head: bool,
-    is_of_browser: bool,
+    pub(super) is_of_browser: bool,
 }
 
 impl Form {
@@ -71,7 +73,7 @@ pub(super) fn own(answer: Answer, form: Form, mut running: Running) -> Response<
 
 pub(super) fn of_server(
     forwarded: Forwarded,
-    upgrade: Option<OnUpgrade>,
+    (upgrade, wish): (Option<OnUpgrade>, Option<Wish>),
     form: Form,
     mut running: Running,
 ) -> Response<Reply> {
@@ -92,9 +94,14 @@ pub(super) fn of_server(
         if form.version == Version::HTTP_2 {
             headers::mend_length(status, response.headers_mut());
         }
-        let is_grpc = |kind: &HeaderValue| kind.as_bytes().starts_with(b"application/grpc");
-        let may_rest = server.endpoint.is_http2
-            && response.headers().get(header::CONTENT_TYPE).is_some_and(is_grpc);
+        let kind =
+            response.headers().get(header::CONTENT_TYPE).map_or_default(HeaderValue::as_bytes);
+        let may_rest = (server.endpoint.is_http2 && kind.starts_with(b"application/grpc"))
+            || gzip::is_event_stream(kind);
+        let length = response.body().size_hint().exact();
+        let gzip = wish.and_then(|wish| {
+            wish.grant(status, response.headers_mut(), length, &running.client.proxy().encoders)
+        });
         return response.map(|body| {
             let connection = Some(connection);
             let download = Download {
@@ -106,7 +113,11 @@ pub(super) fn of_server(
                 deadline: None,
                 has_ended: false,
             };
-            Reply { source: Source::Server(download), running: Some(running) }
+            let source = match gzip {
+                Some(gzip) => Source::Compressed(Box::new((download, gzip))),
+                None => Source::Server(download),
+            };
+            Reply { source, running: Some(running) }
         });
     };
     headers::set_upgrade(
@@ -153,7 +164,7 @@ struct Download {
     connection: Option<Box<Connection>>,
     server: Arc<Server>,
     progress: Option<Arc<Mutex<Progress>>>,
-    /// `true` for a stream of gRPC, which may be silent as long as a WebSocket.
+    /// `true` for a stream of gRPC or of events, which may be silent as long as a WebSocket.
     may_rest: bool,
     /// Timeout for the next piece, from the time at which it was first asked for.
     deadline: Option<Instant>,
@@ -212,6 +223,10 @@ impl Body for Reply {
             Source::Own(bytes) if bytes.is_empty() => Poll::Ready(None),
             Source::Own(bytes) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes))))),
             Source::Server(download) => download.poll(context),
+            Source::Compressed(both) => {
+                let (download, gzip) = &mut **both;
+                gzip.poll(|| download.poll(context))
+            }
         };
         if let Some(running) = &mut self.running {
             streams::set_offering(polled.is_ready());
@@ -229,6 +244,7 @@ impl Body for Reply {
         match &self.source {
             Source::Own(bytes) => bytes.is_empty(),
             Source::Server(download) => download.body.is_end_stream(),
+            Source::Compressed(_) => false,
         }
     }
 
@@ -236,6 +252,7 @@ impl Body for Reply {
         match &self.source {
             Source::Own(bytes) => SizeHint::with_exact(bytes.len() as u64),
             Source::Server(download) => download.body.size_hint(),
+            Source::Compressed(_) => SizeHint::default(),
         }
     }
 }

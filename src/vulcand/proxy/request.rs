@@ -14,7 +14,7 @@ use crate::proxy::client::{Client, Running};
 use crate::proxy::forward::{Forwarded, forward};
 use crate::proxy::reply::{self, Form, Reply};
 use crate::proxy::upload::{BadBody, ClientBody, Gate, Upload};
-use crate::proxy::{Answer, Policy, Proxy, admission, headers};
+use crate::proxy::{Answer, Policy, Proxy, admission, gzip, headers};
 use crate::stats::Outcome;
 use crate::table::{Found, Frontend};
 use base::exit::chain;
@@ -25,6 +25,9 @@ pub(super) async fn respond(
 ) -> Result<Response<Reply>, !> {
     let (mut head, body) = request.into_parts();
     let (form, body) = (Form::of(&head), ClientBody::new(&head, body, &running.client));
+    if let Some(answer) = admission::probe(&head, &running.client) {
+        return Ok(reply::own(answer, form, running));
+    }
     if running.client.proxy().access_log.is_some() {
         running.line = Some(Line::of(&head, &running.client.address));
     }
@@ -43,6 +46,7 @@ pub(super) async fn respond(
         line.frontend.clone_from(&frontend.policy.id);
     }
     let session = Session::of(&head, &running.client, &found);
+    let wish = frontend.policy.compresses.then(|| gzip::Wish::of(&head));
     let (result, was_forwarded) = match admission::admit(&mut head, &found, &mut running).await {
         Ok(()) => {
             let tag = session.as_ref().and_then(|session| session.tag.as_deref());
@@ -61,7 +65,10 @@ pub(super) async fn respond(
             {
                 forwarded.response.headers_mut().append(header::SET_COOKIE, cookie);
             }
-            reply::of_server(forwarded, upgrade, form, running)
+            reply::of_server(forwarded, (upgrade, wish), form, running)
+        }
+        Err(answer) if was_forwarded && form.is_of_browser => {
+            reply::own(answer.into_down_page(frontend.policy.down_page.as_ref()), form, running)
         }
         Err(answer) => reply::own(answer, form, running),
     };

@@ -34,12 +34,16 @@ const HEADERS_MAX: usize = 256;
 const WINDOW_BYTES: u32 = 512 << 10;
 
 /// Opens a TCP connection.
-pub(super) async fn reach(
-    net: &dyn Net,
-    origin: &Origin,
-    timeout: Duration,
-) -> io::Result<Box<dyn Io>> {
+async fn reach(net: &dyn Net, origin: &Origin, timeout: Duration) -> io::Result<Box<dyn Io>> {
     dial::connect(net, &origin.without_tls(), Alpn::Unnamed, Some(Instant::now() + timeout)).await
+}
+
+/// Returns `true` if a machine takes or refuses a connection in time.
+pub(crate) async fn machine_answers(net: &dyn Net, origin: &Origin, timeout: Duration) -> bool {
+    reach(net, origin, timeout)
+        .await
+        .err()
+        .is_none_or(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
 /// Waker of a driver. It passes wakes on to the request that holds the connection.

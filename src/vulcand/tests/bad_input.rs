@@ -170,5 +170,5 @@ async fn slow_server_gives_504() {
     let rig = Rig::routed(&[9001, 9002, 9003]).await;
     rig.vctl(&["backend", "upsert", "-id", "b", "-readTimeout", "2s"]).await;
     let began = Instant::now();
-    assert_eq!((rig.ask("GET /slow", "").await.0, began.elapsed().as_secs()), (504, 4));
+    assert_eq!((rig.ask("GET /slow", "").await.0, began.elapsed().as_secs()), (504, 2));
 }

@@ -173,8 +173,8 @@ async fn service_is_served_and_its_leaving_instance_is_used_to_the_end() {
     let used = async || {
         sleep(Duration::from_millis(100)).await;
         [
-            is_used(&*rig.keys, "127.0.0.1:9001").await.unwrap(),
-            is_used(&*rig.keys, "127.0.0.1:9002").await.unwrap(),
+            is_used(&*rig.keys, &[String::from("127.0.0.1:9001")]).await.unwrap(),
+            is_used(&*rig.keys, &[String::from("127.0.0.1:9002")]).await.unwrap(),
         ]
     };
     let (answer, ()) = tokio::join!(rig.ask("GET shop/slow", ""), async {

@@ -43,8 +43,10 @@ impl Rig {
     /// Returns `true` if a request takes more than a second.
     async fn waits(&self) -> bool {
         let began = Instant::now();
-        assert_eq!(self.who("/", &[]).await, "a");
-        began.elapsed() > Duration::from_secs(1)
+        let who = self.who("/", &[]).await;
+        let has_waited = began.elapsed() > Duration::from_secs(1);
+        assert_eq!(who, if has_waited { "504" } else { "a" });
+        has_waited
     }
 }
 

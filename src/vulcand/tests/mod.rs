@@ -8,6 +8,7 @@ mod plain_text;
 mod protocols;
 mod recording;
 mod routing;
+mod sites;
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -46,6 +47,8 @@ const PROXY: u16 = 8181;
 const API: u16 = 8182;
 /// Port of a machine without power: a connection gets no answer.
 const VANISHED: u16 = 9999;
+/// The same for a whole address.
+const VANISHED_HOST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(127, 0, 0, 9));
 
 /// Network whose clients all have the address 127.0.0.1.
 #[derive(Debug, Clone, Default)]
@@ -71,14 +74,16 @@ impl Net for Loopback {
     }
 
     fn connect<'a>(&'a self, address: &'a Address) -> Call<'a, Box<dyn Io>> {
-        if *address == at(VANISHED) && self.1.load(std::sync::atomic::Ordering::Relaxed) {
+        let is_far = matches!(address, Address::Tcp(to) if to.ip() == VANISHED_HOST);
+        if (is_far || *address == at(VANISHED)) && self.1.load(std::sync::atomic::Ordering::Relaxed)
+        {
             return Box::pin(std::future::pending());
         }
         self.0.connect(address)
     }
 
-    fn resolve<'a>(&'a self, _host: &'a str) -> Call<'a, Vec<IpAddr>> {
-        self.0.resolve("127.0.0.1")
+    fn resolve<'a>(&'a self, host: &'a str) -> Call<'a, Vec<IpAddr>> {
+        self.0.resolve(if host.parse() == Ok(VANISHED_HOST) { host } else { "127.0.0.1" })
     }
 
     fn inherited(&self) -> io::Result<Vec<Box<dyn net::Incoming>>> {
@@ -208,7 +213,18 @@ impl Rig {
     where
         F: Future<Output = Response<Body>> + Send + 'static,
     {
-        let mut incoming = self.net.bind(&at(port)).await.unwrap();
+        self.serve_at(at(port), answer).await
+    }
+
+    async fn serve_at<F>(
+        &self,
+        address: Address,
+        answer: impl Fn(Request<Incoming>) -> F + Clone + Send + 'static,
+    ) -> CancellationToken
+    where
+        F: Future<Output = Response<Body>> + Send + 'static,
+    {
+        let mut incoming = self.net.bind(&address).await.unwrap();
         let tasks = self.tasks.child();
         let kill = tasks.stopping();
         tasks.clone().spawn_until_stopped("server", async move {

@@ -29,6 +29,9 @@ objects! {
         replacement: String,
         rewrite_body: bool,
         redirect: bool,
+        /// Status of the redirect, if that is not 302.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        status_code: Option<u16>,
     }
 
     struct Auth {

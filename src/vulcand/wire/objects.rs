@@ -182,6 +182,12 @@ objects! {
         sticky_cookie: String,
         #[serde(rename = "HTTPS", skip_serializing_if = "Option::is_none")]
         https: Option<Https>,
+        /// `true` if texts are sent with gzip.
+        #[serde(skip_serializing_if = "Not::not")]
+        compress: bool,
+        /// HTML for browsers while no server answers.
+        #[serde(skip_serializing_if = "String::is_empty")]
+        down_page: String,
         /// Tuning without an effect: every piece is sent at once.
         #[serde(skip_serializing)]
         stream_flush_interval_nano_secs: i64,

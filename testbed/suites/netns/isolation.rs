@@ -98,9 +98,10 @@ impl Site {
         let machine_ports = BTreeSet::from_iter((name == "db").then_some(PUBLISHED));
         let membership = Membership { networks, internal, machine_ports, is_stranger: true };
         let routed_port = ["web", "api"].contains(&name).then_some(80);
-        self.policies[own]
-            .claims
-            .insert(name.to_owned(), Claim { address, membership, routed_port });
+        self.policies[own].claims.insert(
+            name.to_owned(),
+            Claim { address, membership, routed_port, further_ports: [].into() },
+        );
     }
 
     /// Returns the namespace of a container, of a node by its number, or of the `lab`.

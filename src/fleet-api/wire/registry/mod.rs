@@ -169,9 +169,9 @@ pub struct Features {
     /// `true` if its config asks for the isolation of new stacks.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub isolates_stacks: bool,
-    /// `true` if it and its balancer know `HTTPS=`.
+    /// `true` if it and its balancer know `HTTPS=`, further routes, and the other keys for sites that 0.3.0 lacks.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub https: bool,
+    pub sites: bool,
     /// `true` if as the leader it carries out the releases of stacks.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub releases: bool,

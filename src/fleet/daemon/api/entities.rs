@@ -68,7 +68,7 @@ pub(super) fn machine(cluster: &Cluster, machine: &MachineObject) -> api::Machin
         reports_data: cluster.catalog().report(&machine.id).is_some(),
         takes_calls: machine.features.calls,
         isolates_stacks: machine.features.isolates_stacks && !machine.features.worker,
-        knows_https: machine.features.https,
+        knows_sites: machine.features.sites,
         hostname: hostname.filter(|name| base::host::is_named(name)).unwrap_or_default(),
     }
 }

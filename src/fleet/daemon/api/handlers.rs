@@ -209,7 +209,7 @@ impl ApiHandler {
                     reports_data: false,
                     takes_calls: false,
                     isolates_stacks: false,
-                    knows_https: false,
+                    knows_sites: false,
                     hostname: String::new(),
                     ..whole
                 }
@@ -338,11 +338,15 @@ impl ApiHandler {
             self.check_machines(subject, |it| it.runs)
         } else if options.has_peers {
             self.check_machines("`Peers=`", |it| it.peers)
-        } else if options.frontend.https.is_some() {
-            self.check_machines("`HTTPS=`", |it| it.https)
         } else {
             Ok(())
+        }?;
+
+        if options.frontend.is_unknown_to_old_balancers() {
+            let subject = "`HTTPS=`, `ClusterPort=`, `DownPage=`, further routes, redirects, timeouts, limits and compression";
+            self.check_machines(subject, |it| it.sites)?;
         }
+        Ok(())
     }
 
     /// Refuses a `subject` that some machine lacks the feature for.

@@ -76,7 +76,7 @@ fn staying(cluster: &Cluster) -> impl Iterator<Item = &Service> {
 /// Returns the routes of the stable versions. A version that never becomes healthy takes no requests from others.
 pub(super) fn routes(cluster: &Cluster) -> BTreeMap<String, String> {
     let routes = staying(cluster).filter_map(|service| {
-        let options = service.stable()?.service.as_ref().filter(|options| options.is_routed())?;
+        let options = service.stable()?.service.as_ref().filter(|options| options.is_balanced())?;
         Some((
             service.name.prefix().to_lowercase(),
             serde_json::json!(options.frontend).to_string(),

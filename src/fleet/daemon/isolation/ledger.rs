@@ -22,6 +22,7 @@ use rpc::wire::isolation::{ADDRESSES_MAX, Claims};
 struct Declared {
     membership: Membership,
     routed_port: Option<u16>,
+    further_ports: BTreeSet<MachinePort>,
     published: BTreeSet<MachinePort>,
 }
 
@@ -87,12 +88,21 @@ impl Ledger {
     pub fn declare(&mut self, unit: &str, options: &ServiceOptions) {
         let (membership, published) = (options.membership.clone(), options.published.clone());
         let routed_port = options.port.filter(|_| options.is_routed());
-        let differs = |old: &Claim| old.membership != membership || old.routed_port != routed_port;
+        let further_ports =
+            &options.balanced_ports() - &routed_port.into_iter().map(MachinePort::tcp).collect();
+        let differs = |old: &Claim| {
+            old.membership != membership
+                || old.routed_port != routed_port
+                || old.further_ports != further_ports
+        };
         if self.wanted.get(unit).is_some_and(differs) {
             self.remove(unit);
         }
 
-        self.units.insert(unit.to_owned(), Declared { membership, routed_port, published });
+        self.units.insert(
+            unit.to_owned(),
+            Declared { membership, routed_port, further_ports, published },
+        );
     }
 
     /// Ends the claim of a unit, whatever the store says.
@@ -118,7 +128,7 @@ impl Ledger {
         let Some(first) = ranges.part else { return };
 
         let mut taken: BTreeSet<_> = self.wanted.values().map(|claim| claim.address).collect();
-        for (name, Declared { membership, routed_port, .. }) in &self.units {
+        for (name, Declared { membership, routed_port, further_ports, .. }) in &self.units {
             if !membership.is_isolated() || self.wanted.contains_key(name) {
                 continue;
             }
@@ -127,6 +137,7 @@ impl Ledger {
                 address,
                 membership: membership.clone(),
                 routed_port: *routed_port,
+                further_ports: further_ports.clone(),
             });
 
             let Some(claim) = { free }.find(&is_vacant) else { break };

@@ -78,8 +78,11 @@ pub struct Claim {
     /// It is odd. The address below it is that of its gateway.
     pub address: Ipv4Addr,
     pub membership: Membership,
-    /// Port at which load balancers reach it.
+    /// Port at which load balancers reach it for its first route.
     pub routed_port: Option<u16>,
+    /// The others at which they do.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub further_ports: BTreeSet<MachinePort>,
 }
 
 impl Claim {

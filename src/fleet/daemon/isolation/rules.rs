@@ -47,6 +47,7 @@ pub enum Set {
     Strangers,
     /// Their ports that other machines reach.
     Routed,
+    RoutedUdp,
     /// Each with its `MachinePorts=`.
     GrantedTcp,
     GrantedUdp,
@@ -59,12 +60,13 @@ pub enum Set {
 }
 
 impl Set {
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::Pairs,
         Self::Selves,
         Self::Outward,
         Self::Strangers,
         Self::Routed,
+        Self::RoutedUdp,
         Self::GrantedTcp,
         Self::GrantedUdp,
         Self::Machines,
@@ -83,6 +85,7 @@ impl Set {
             Self::Outward => ("outward", address),
             Self::Strangers => ("strangers", address),
             Self::Routed => ("routed", port),
+            Self::RoutedUdp => ("routed_udp", port),
             Self::GrantedTcp => ("granted_tcp", port),
             Self::GrantedUdp => ("granted_udp", port),
             Self::Machines => ("machines", address),
@@ -122,6 +125,12 @@ pub fn elements(policy: &Policy) -> Elements {
 
         let routed = claim.routed_port.into_iter().chain([losses::PORT]);
         all.extend(routed.map(|port| (Set::Routed, Element::Port(own, port))));
+        all.extend(
+            claim
+                .further_ports
+                .iter()
+                .map(|port| of_port([Set::Routed, Set::RoutedUdp], own, port)),
+        );
         let granted = membership.machine_ports.iter();
         all.extend(granted.map(|port| of_port([Set::GrantedTcp, Set::GrantedUdp], own, port)));
     }
@@ -251,6 +260,7 @@ fn chains(ranges: &Ranges, open: Option<&[Opening]>) -> [(&'static str, String);
         {published} accept
         ct status dnat ct original ip daddr != {{ {steady}, 127.0.0.0/8 }} {server} {isolated} accept
         {client} @machines meta l4proto tcp {server} . {port} @routed accept
+        {client} @machines meta l4proto udp {server} . {port} @routed_udp accept
         {server} {{ {closed} }} drop
         {others}
         {client} @outward accept

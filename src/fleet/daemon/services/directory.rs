@@ -15,6 +15,7 @@ use crate::daemon::job::Unit;
 use crate::daemon::services::forwarding::Targets;
 use crate::daemon::services::steady::Names;
 use base::durable_file::{self, Attributes};
+use rpc::balancers::UNHEALTHY;
 use rpc::mirror::Change;
 use rpc::wire::prefixes::SERVICES;
 pub use rpc::wire::services::Entry;
@@ -32,9 +33,10 @@ pub fn place(unit: &Unit, machine: &str) -> Place {
 }
 
 /// Returns the name below which a service with `Names=` lists the instances that run and have been healthy, but are not
-/// now. No service has such a name, and the entries have no port and no route, so only steady addresses use them.
+/// now. No service has such a name, and the entries have no port and no route, so only steady addresses and the
+/// ports on every machine use them.
 pub fn unhealthy(service: &str) -> String {
-    format!("{service}@unhealthy")
+    format!("{service}{UNHEALTHY}")
 }
 
 pub fn path((service, instance): &Place) -> String {

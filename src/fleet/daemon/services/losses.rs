@@ -21,7 +21,7 @@ use base::net::{Address, Net};
 
 /// Port of a probe, which is normally closed. The kernel's refusal is the answer. On the service's own port, a database
 /// may block this machine after some connections without a login.
-pub const PORT: u16 = 9;
+pub const PORT: u16 = rpc::balancers::REFUSING_PORT;
 /// Timeout of a probe, and least interval between two rounds.
 const PROBE_TIME: Duration = Duration::from_secs(2);
 /// Probes in a round, each with a descriptor.

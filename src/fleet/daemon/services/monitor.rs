@@ -141,12 +141,14 @@ impl Monitor {
 
     /// Waits until no load balancer uses an instance. Without the store nobody can tell.
     async fn requests_end(&self, watched: &Watched) {
-        let Some(port) = watched.options.port.filter(|_| watched.options.is_routed()) else {
+        if !watched.options.is_routed() {
             return;
-        };
-        let registry = &self.context.registry;
-        let address = balancers::address(&self.host(watched), port);
-        while registry.is_live() && registry.is_balanced(&address).await.unwrap_or(true) {
+        }
+
+        let (registry, host) = (&self.context.registry, self.host(watched));
+        let ports = watched.options.routed_ports().into_iter();
+        let addresses: Vec<_> = ports.map(|port| balancers::address(&host, port)).collect();
+        while registry.is_live() && registry.is_balanced(&addresses).await.unwrap_or(true) {
             sleep(REQUESTS_INTERVAL).await;
         }
     }

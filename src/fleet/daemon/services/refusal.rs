@@ -1,7 +1,8 @@
 //! Reasons for refusing a request that changes a service.
 
 use fleet_api::wire::UnitName;
-use fleet_api::wire::service::{BadOption, INSTANCES_MAX, SECTION};
+use fleet_api::wire::redirects::Loop;
+use fleet_api::wire::service::{BadOption, INSTANCES_MAX, MachinePort, SECTION};
 
 /// Reason for refusing a deploy or a change.
 #[derive(Debug, thiserror::Error)]
@@ -74,6 +75,14 @@ pub enum Refusal {
          `--take-over`"
     )]
     RouteTaken(UnitName),
+    #[error(transparent)]
+    Loop(Loop),
+    #[error("the service {1} has port {0}; a `ClusterPort` needs it on every machine")]
+    PortTaken(MachinePort, UnitName),
+    #[error(
+        "an instance cannot have port {0} of its machine while that is a `ClusterPort`; deploy it without that first"
+    )]
+    PortTwice(MachinePort),
     #[error("machines still return from version {0}; wait for that")]
     Returning(u32),
     #[error("version {0} is being deployed; promote it, or cancel it by a rollback")]

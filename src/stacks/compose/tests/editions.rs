@@ -83,8 +83,9 @@ fn every_key_keeps_its_units() {
 #[test]
 fn unchanged_stack_of_0_2_0_keeps_its_units() {
     let stack = stack_of(after_0_2_0(), &EVERY_KEY);
-    // Only the route with a login gets its guard, and with that restart its pace.
+    // Only the route with a login gets its guard, and with that restart its pace and its compression.
     let (others, web) = OF_0_2_0.rsplit_once("X-Stack=every\n").unwrap();
+    let web = web.replace("StripPrefix=/x\n", "StripPrefix=/x\nCompress=true\n");
     assert_units(
         &stack,
         &format!("{others}X-Stack=every\nX-UpdateParallelism=1\n{web}HTTPS=auto\n"),

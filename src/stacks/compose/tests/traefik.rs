@@ -99,3 +99,47 @@ fn labels_of_version_1_keep_their_guards() {
         assert!(with_labels(&["port=81", label]).services.is_empty(), "{label}");
     }
 }
+
+#[test]
+fn routers_with_other_settings_become_further_routes() {
+    let stack = with_labels(&[
+        "http.routers.a.rule=Host(`a.x`) || Host(`www.a.x`)",
+        "http.routers.a.middlewares=www,zip",
+        "http.routers.a.service=site",
+        "http.routers.b_1.rule=Host(`a.x`) && PathPrefix(`/admin`)",
+        "http.routers.b_1.middlewares=office,small",
+        "http.routers.b_1.service=admin",
+        "http.services.site.loadbalancer.server.port=80",
+        "http.services.admin.loadbalancer.server.port=81",
+        "http.middlewares.www.redirectregex.regex=^https://www\\.(.*)",
+        "http.middlewares.www.redirectregex.replacement=https://$${1}",
+        "http.middlewares.www.redirectregex.permanent=true",
+        "http.middlewares.zip.compress=true",
+        "http.middlewares.office.ipallowlist.sourcerange=10.0.0.0/8",
+        "http.middlewares.small.buffering.maxRequestBodyBytes=1000",
+    ]);
+    has_all(
+        &format!("{}{}", said(&stack), texts(&stack).concat()),
+        &[
+            "Port=80\nCompress=true\nRedirectRegex=^https://www\\.(.*) https://${1}\n",
+            "Route.b-1=Host(`a.x`) && PathPrefix(`/admin`)\nAllow.b-1=10.0.0.0/8\nPort.b-1=81\nMaxBodySize.b-1=1000\n",
+        ],
+    );
+}
+
+#[test]
+fn routers_with_one_rule_may_differ_only_in_extras() {
+    let with = |middleware| {
+        with_labels(&[
+            RULE,
+            "http.routers.b.rule=Host(`a`)",
+            "http.routers.b.middlewares=m",
+            middleware,
+        ])
+    };
+    has_all(&texts(&with("http.middlewares.m.compress"))[0], &["Route=Host(`a`)\nCompress=true\n"]);
+    has_all(
+        &format!("{:?}", with("http.middlewares.m.ipallowlist.sourcerange=::1").notes.refusals),
+        &["need the same middlewares"],
+    );
+}

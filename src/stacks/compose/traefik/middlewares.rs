@@ -1,8 +1,9 @@
 //! Traefik's middlewares. One that can keep a client from a page is applied or refused, and never dropped.
 
-use crate::compose::traefik::{Lines, Objects, Settings, line_of, list, unsupported};
+use crate::compose::traefik::{Objects, Router, Settings, line_of, list, unsupported};
 use crate::compose::tree::Item;
 use crate::compose::{Note, Notes};
+use fleet_api::wire::redirects;
 
 /// Most middlewares of a router, with those of its chains. It also ends a cycle of chains.
 const COUNT_MAX: usize = 100;
@@ -42,7 +43,7 @@ pub(super) fn leads_to_https(names: &Item, all: &Objects) -> Result<bool, Note> 
 pub(super) fn add_all(
     names: &Item,
     all: &Objects,
-    lines: &mut Lines,
+    router: &mut Router,
     notes: &mut Notes,
 ) -> Result<(), Note> {
     let (mut lists, mut count) = (vec![names], 0);
@@ -60,7 +61,9 @@ pub(super) fn add_all(
             }
 
             lists.extend(own.get("chain.middlewares"));
-            add(own, lines, notes)?;
+            if !add_redirect(own, router)? {
+                add(own, router, notes)?;
+            }
         }
     }
     Ok(())
@@ -70,7 +73,36 @@ fn find<'a>(name: &str, all: &'a Objects) -> Option<&'a Settings> {
     all.get(name.to_lowercase().trim_end_matches("@docker").trim_end_matches("@swarm"))
 }
 
-fn add(settings: &Settings, lines: &mut Lines, notes: &mut Notes) -> Result<(), Note> {
+/// Returns `false` for a middleware that is no `redirectregex`, or a harmless one that vulcand cannot use.
+fn add_redirect(settings: &Settings, router: &mut Router) -> Result<bool, Note> {
+    let [pattern, replacement, permanent] = ["regex", "replacement", "permanent"]
+        .map(|name| settings.get(&format!("redirectregex.{name}")));
+    let is_alone = settings.len() == 2 + usize::from(permanent.is_some());
+    let Some((pattern, replacement)) = pattern.zip(replacement).filter(|_| is_alone) else {
+        return Ok(false);
+    };
+
+    let is_extra = is_harmless(&["redirectregex", "regex"], settings);
+    let value = || {
+        let end = if permanent.map_or(Ok(false), Item::flag)? { "" } else { " temporary" };
+        let value = format!("{} {}{end}", line_of(pattern)?, line_of(replacement)?);
+        redirects::of_regex(&value)
+            .map_err(|why| pattern.note(format!("vulcand cannot use it: {why}")))?;
+        Ok(value)
+    };
+    match value() {
+        Ok(value) => router.redirects.push((value, is_extra)),
+        Err(_) if is_extra => return Ok(false),
+        Err(refusal) => return Err(refusal),
+    }
+    Ok(true)
+}
+
+fn add(
+    settings: &Settings,
+    Router { lines, extras, .. }: &mut Router,
+    notes: &mut Notes,
+) -> Result<(), Note> {
     for (setting, item) in settings {
         let parts: Vec<_> = setting.splitn(3, '.').collect();
         let (key, values) = match parts[..] {
@@ -84,6 +116,24 @@ fn add(settings: &Settings, lines: &mut Lines, notes: &mut Notes) -> Result<(), 
             ["stripprefix", "prefixes"] => ("StripPrefix", list(item)?),
             ["ipallowlist" | "ipwhitelist", "sourcerange"] => ("Allow", list(item)?),
             ["basicauth", "users"] => ("Login", list(item)?),
+            // A label without a value turns it on.
+            ["compress"] if item.text().is_ok_and(str::is_empty) || item.flag().is_ok() => {
+                extras.extend(
+                    (item.flag() != Ok(false) || item.text()?.is_empty())
+                        .then(|| ("Compress", "true".to_owned())),
+                );
+                continue;
+            }
+            ["buffering", "maxrequestbodybytes"]
+                if let Ok(bytes @ 1..) = item.text()?.parse::<u64>() =>
+            {
+                extras.insert(("MaxBodySize", bytes.to_string()));
+                continue;
+            }
+            ["errors", ..] => {
+                notes.warn(item.note("Traefik's `errors` has no effect here; `DownPage` in `x-service` names a page for a site that is down"));
+                continue;
+            }
             _ if is_harmless(&parts, settings) => {
                 notes.warn(item.note(format!("Traefik's `{setting}` has no effect here")));
                 continue;
@@ -108,7 +158,7 @@ fn add(settings: &Settings, lines: &mut Lines, notes: &mut Notes) -> Result<(), 
 /// Returns `true` if no client gets more without a setting.
 fn is_harmless(parts: &[&str], settings: &Settings) -> bool {
     match parts {
-        ["compress" | "retry" | "redirectscheme" | "buffering" | "errors" | "contenttype", ..]
+        ["compress" | "retry" | "redirectscheme" | "buffering" | "contenttype", ..]
         | ["basicauth", "realm" | "removeheader"]
         | ["stripprefix", "forceslash"] => true,
         ["headers", name, ..] => HARMLESS_HEADERS.iter().any(|start| name.starts_with(start)),

@@ -1,4 +1,4 @@
-//! Labels for Traefik, as a route of vulcand. What has no counterpart is refused, since it may be a guard.
+//! Labels for Traefik, as routes of vulcand. What has no counterpart is refused, since it may be a guard.
 //!
 //! ```text
 //!   labels ─▶ version_1 ─▶ routers, services ─▶ middlewares ─▶ lines of [X-Service]
@@ -10,10 +10,12 @@ mod version_1;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::compose::draft::Draft;
+use crate::compose::deployed::Edition;
+use crate::compose::draft::{Context, Draft};
 use crate::compose::tree::Item;
 use crate::compose::{Note, Notes};
 use base::route::Route;
+use fleet_api::wire::routes::NAME_BYTES_MAX;
 
 pub(super) const PREFIX: &str = "traefik.";
 
@@ -28,6 +30,16 @@ const SECURE_ENTRYPOINTS: [&str; 3] = ["https", "web-secure", "websecure"];
 
 /// Lines of `[X-Service]`.
 type Lines = BTreeSet<(&'static str, String)>;
+
+/// Settings of a router.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Router {
+    lines: Lines,
+    /// Lines without which it works too. 0.3.0 has dropped them.
+    extras: Lines,
+    /// Values of `RedirectRegex=`, in their order. They are extras if they only concern `.well-known`.
+    redirects: Vec<(String, bool)>,
+}
 
 /// Returns the labels of a service, with those below `deploy`.
 pub(super) fn labels(service: &Item) -> Result<BTreeMap<String, Item>, Note> {
@@ -77,11 +89,11 @@ fn unsupported(item: &Item, setting: &str) -> Note {
     item.note(format!("vulcand has nothing like Traefik's `{setting}`"))
 }
 
-/// Adds the route of a service. `middlewares` are those of the whole stack.
-pub(super) fn add_route(
+/// Adds the routes of a service. `middlewares` are those of the whole stack.
+pub(super) fn add_routes(
     draft: &mut Draft,
-    labels: &BTreeMap<String, Item>,
-    middlewares: &Objects,
+    context: &Context<'_>,
+    (labels, middlewares): (&BTreeMap<String, Item>, &Objects),
     notes: &mut Notes,
 ) -> Result<(), Note> {
     let enable = labels.get("traefik.enable");
@@ -95,7 +107,7 @@ pub(super) fn add_route(
         let label = label.to_lowercase();
         let Some(rest) = label.strip_prefix(PREFIX) else { continue };
         if rest.starts_with("tcp.") || rest.starts_with("udp.") {
-            notes.warn(item.note("it has no effect: vulcand routes only HTTP, so use `ports`"));
+            notes.warn(item.note("it has no effect: vulcand routes only HTTP, so use `ports`, or `ClusterPort` in `x-service`"));
         } else if !["enable", "http.", "docker.", "swarm.", "constraint-label"]
             .iter()
             .any(|start| rest.starts_with(start))
@@ -104,32 +116,92 @@ pub(super) fn add_route(
         }
     }
     let services = objects(labels, "services");
-    let (mut rules, mut chosen) = (BTreeSet::new(), None::<Lines>);
-    let mut is_private = false;
-    for router in objects(labels, "routers").values() {
-        is_private |= wants_tls(router, middlewares)?;
-        let Some((rule, lines)) = read_router(router, &services, middlewares, notes)? else {
+    // By rule: the routers of two entry points often have the same one.
+    let mut routers = Vec::<(&String, String, Router)>::new();
+    let all = objects(labels, "routers");
+    for (name, settings) in &all {
+        draft.wants_tls |= wants_tls(settings, middlewares)?;
+        let Some((rule, mut router)) = read_router(settings, &services, middlewares, notes)? else {
             continue;
         };
-        if *chosen.get_or_insert_with(|| lines.clone()) != lines {
-            return Err(rule.note(
-                "a service has one route, so its routers need the same middlewares and port",
-            ));
+        if !router.extras.is_empty() || router.redirects.iter().any(|(_, is_extra)| *is_extra) {
+            draft.lack_of_second =
+                Some("Traefik's `compress`, `buffering` and `redirectregex` have no effect");
         }
-        rules.insert(route(rule)?);
+        if context.edition != Edition::Present || context.known.has_old_machines {
+            router.drop_extras(rule, notes);
+        }
+
+        let text = route(rule)?;
+        match routers.iter_mut().find(|(_, other, _)| *other == text) {
+            Some((.., other)) => other.join(router, rule)?,
+            None => routers.push((name, text, router)),
+        }
     }
-    let Some(lines) = chosen else {
+
+    if routers.is_empty() {
+        draft.wants_tls = false;
         notes.warnings.extend(
             enable.map(|item| {
                 item.note("no router has a rule for this service, so it gets no route")
             }),
         );
-        return Ok(());
-    };
-    draft.wants_tls = is_private;
-    draft.set("Route", Vec::from_iter(rules).join(" || "));
-    draft.options.extend(lines.into_iter().map(|(key, value)| (key.to_owned(), value)));
+    }
+    add_lines(draft, routers);
     Ok(())
+}
+
+/// Makes one route of all routers with the same settings. Each further one is named after its first router.
+fn add_lines(draft: &mut Draft, mut routers: Vec<(&String, String, Router)>) {
+    let mut names = BTreeSet::new();
+    while let Some((name, _, router)) = routers.first().cloned() {
+        let rules: BTreeSet<_> = routers
+            .extract_if(.., |(.., other)| *other == router)
+            .map(|(_, rule, _)| rule)
+            .collect();
+        let mut name = name.replace(|it: char| !it.is_ascii_alphanumeric(), "-");
+        name.truncate(NAME_BYTES_MAX - 3);
+        if names.contains(&name) {
+            name = format!("{name}-{}", names.len());
+        }
+        let end = if names.is_empty() { String::new() } else { format!(".{name}") };
+        names.insert(name);
+
+        draft.set(&format!("Route{end}"), Vec::from_iter(rules).join(" || "));
+        let redirects = router.redirects.into_iter().map(|(value, _)| ("RedirectRegex", value));
+        for (key, value) in router.lines.into_iter().chain(router.extras).chain(redirects) {
+            draft.set(&format!("{key}{end}"), value);
+        }
+    }
+}
+
+impl Router {
+    fn drop_extras(&mut self, rule: &Item, notes: &mut Notes) {
+        let count = self.extras.len() + self.redirects.len();
+        self.extras.clear();
+        self.redirects.retain(|(_, is_extra)| !is_extra);
+        if self.redirects.len() < count {
+            notes.warn(
+                rule.note("its `compress`, `buffering` or `redirectregex` has no effect here yet"),
+            );
+        }
+    }
+
+    /// Takes in a router with the same rule. vulcand serves a route at all of its listeners.
+    fn join(&mut self, other: Self, rule: &Item) -> Result<(), Note> {
+        let needed = |own: &Self| {
+            own.redirects.iter().filter(|(_, is_extra)| !is_extra).cloned().collect::<Vec<_>>()
+        };
+        if self.lines != other.lines || needed(self) != needed(&other) {
+            return Err(rule.note("routers with the same rule need the same middlewares and port"));
+        }
+
+        self.extras.extend(other.extras);
+        let new: Vec<_> =
+            other.redirects.into_iter().filter(|one| !self.redirects.contains(one)).collect();
+        self.redirects.extend(new);
+        Ok(())
+    }
 }
 
 /// Gives a route of labels that name no port the one that Traefik would take, or else the usual one.
@@ -205,20 +277,20 @@ fn read_router<'a>(
     services: &Objects,
     middlewares: &Objects,
     notes: &mut Notes,
-) -> Result<Option<(&'a Item, Lines)>, Note> {
+) -> Result<Option<(&'a Item, Router)>, Note> {
     let Some(rule) = router.get("rule") else { return Ok(None) };
     let named = router.get("service").map(Item::text).transpose()?.map(str::to_lowercase);
     if named.as_ref().is_some_and(|name| name.ends_with("@internal") && name != "noop@internal") {
         notes.warn(rule.note("it leads to Traefik itself, and has no effect"));
         return Ok(None);
     }
-    let mut lines = Lines::new();
+    let mut own = Router::default();
     let entrypoints = router.get("entrypoints");
     for (setting, item) in router {
         match &**setting {
             "rule" | "service" | "tls" | "tls.certresolver" => {}
             "tls.options" if item.text()? == "default" => {}
-            "priority" => lines.extend([("RoutePriority", line_of(item)?)]),
+            "priority" => own.lines.extend([("RoutePriority", line_of(item)?)]),
             "middlewares" => {
                 let is_plain = !has_tls(router) && entrypoints.is_some();
                 if is_plain && middlewares::leads_to_https(item, middlewares)? {
@@ -229,7 +301,7 @@ fn read_router<'a>(
                     );
                     return Ok(None);
                 }
-                middlewares::add_all(item, middlewares, &mut lines, notes)?;
+                middlewares::add_all(item, middlewares, &mut own, notes)?;
             }
             "entrypoints" => {
                 notes.warn(item.note("vulcand serves the route at all of its listeners"));
@@ -249,6 +321,7 @@ fn read_router<'a>(
             }
             found => found.or(services.values().next()),
         };
+    let lines = &mut own.lines;
     for (setting, item) in service.into_iter().flatten() {
         match (setting.trim_start_matches("loadbalancer."), item.text()?) {
             ("server.port", _) => lines.extend([("Port", line_of(item)?)]),
@@ -266,5 +339,5 @@ fn read_router<'a>(
             _ => return Err(unsupported(item, setting)),
         }
     }
-    Ok(Some((rule, lines)))
+    Ok(Some((rule, own)))
 }
