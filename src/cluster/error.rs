@@ -7,6 +7,8 @@ use crate::install::error::InstallError;
 use base::cli::consent::NotAgreed;
 use base::durable_file::WriteError;
 use base::exit::Hint;
+use dns::provider::ProviderError;
+use dns::setting::BadSetting;
 use rpc::document::Unreadable;
 use rpc::keys::KeysFailure;
 use rpc::members_http::{ChangeError, NoAnswer};
@@ -49,6 +51,10 @@ pub enum CommandError {
     NotAgreed(#[from] NotAgreed),
     #[error("the keys in AWS_* are temporary, so the backups would stop when they expire")]
     TemporaryKeys,
+    #[error("`dns` is not valid")]
+    Dns(#[from] BadSetting),
+    #[error("nothing is changed, because a test record in {zone} has failed")]
+    Zone { zone: String, source: ProviderError },
     #[error("there is no setting `{0}`")]
     UnknownSetting(String),
     #[error("nothing was changed, because somebody else has just changed the settings")]
@@ -124,6 +130,15 @@ impl Hint for CommandError {
             }
             Self::NotAgreed(refusal) => return refusal.hint(),
             Self::TemporaryKeys => "make lasting keys for this bucket, and unset AWS_SESSION_TOKEN",
+            Self::Dns(_) => {
+                "an example is `COREBOX_DNS_KEY=TOKEN corebox cluster set dns=cloudflare:shop.example`"
+            }
+            Self::Zone { source: ProviderError::Unreachable(_), .. } => {
+                "if only the members reach the provider, give `corebox cluster set --no-check`"
+            }
+            Self::Zone { .. } => {
+                "the key in `COREBOX_DNS_KEY` must read the zone, and change its A, AAAA and TXT records"
+            }
             Self::UnknownSetting(_) => "`corebox cluster settings` lists them",
             Self::Overtaken => "look at `corebox cluster settings`, and repeat the command",
             Self::FoundedAgain => {

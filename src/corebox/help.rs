@@ -16,7 +16,7 @@ const GROUPS: [(&str, &str); 8] = [
     ("Change this machine", "boot reset kubernetes"),
     (
         "Called by the system's units",
-        "deploy-agent extensions memory-guard notifier prune-images trust-agent",
+        "deploy-agent dns-keeper extensions memory-guard notifier prune-images trust-agent",
     ),
     ("Applets", ""),
 ];

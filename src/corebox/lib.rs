@@ -78,7 +78,7 @@ pub fn command(applets: &[Applet]) -> Command {
         .chain(status::cli::commands())
         .chain(cluster::cli::commands());
     let of_clusters = of_clusters.map(|own| match own.get_name() {
-        "context" | "notifier" | "trust-agent" => own,
+        "context" | "dns-keeper" | "notifier" | "trust-agent" => own,
         "data" => context_flag::add(backup::cli::with_bucket(own)),
         _ => context_flag::add(own),
     });

@@ -4,6 +4,7 @@
 //!   mirror ─▶ Keys (trait) ─┬─▶ keys_http ─▶ base::http: the v2 API
 //!                           └─▶ keys_v3 ─▶ v3: gRPC ─▶ base::net
 //!   calls: connections to a daemon of another machine, through a member
+//!   dns: asks the member that keeps the DNS records, and waits for it
 //!   lease: lets one machine at a time do some work
 //!   wire: the messages of both APIs
 //! ```
@@ -12,6 +13,7 @@
 
 pub mod balancers;
 pub mod calls;
+pub mod dns;
 pub mod document;
 pub mod endpoints;
 pub mod keys;

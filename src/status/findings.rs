@@ -1,12 +1,13 @@
 //! All that is known about a cluster, and the table that follows from it. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::attendance;
 use crate::conditions;
 use crate::data_backups::{self, Sources};
 use crate::directory;
+use crate::dns::{self, Lookups};
 use crate::https;
 use crate::isolation;
 use crate::names::{Names, listed};
@@ -23,6 +24,7 @@ use fleet::daemon::api::inventory::Inventory;
 use fleet::daemon::cluster::Cluster;
 use fleet_api::wire::events::Attendance;
 use fleet_api::wire::registry::MachineObject;
+use fleet_api::wire::service::is_dns_name;
 use fleet_api::wire::vitals::Vitals;
 use rpc::members_http::Member;
 use rpc::mirror::{Change, Values};
@@ -33,6 +35,9 @@ use update::wire::locksmith::Holder;
 
 /// Age of the last proof of a quorum at which the copies of the store's keys are no evidence any more.
 const QUORUM_AGE_MAX: Duration = Duration::from_mins(1);
+
+/// Most hosts that are looked up in DNS.
+const LOOKUPS_MAX: usize = 32;
 
 /// State of one source: `None` until its first answer, and an error while it fails.
 pub(crate) type Contact = Option<Result<(), String>>;
@@ -65,6 +70,8 @@ pub(crate) struct Findings {
     pub(crate) catalogs: Values,
     pub(crate) roll_call: Values,
     pub(crate) notifications: Values,
+    pub(crate) dns: Values,
+    pub(crate) lookups: Lookups,
 }
 
 /// Findings that change seldom.
@@ -93,7 +100,7 @@ impl Findings {
         }
     }
 
-    fn copies(&self) -> [&Values; 9] {
+    fn copies(&self) -> [&Values; 10] {
         [
             &self.certificates,
             &self.frontends,
@@ -104,6 +111,7 @@ impl Findings {
             &self.catalogs,
             &self.roll_call,
             &self.notifications,
+            &self.dns,
         ]
     }
 
@@ -150,6 +158,18 @@ impl Findings {
             }
         }
         Names::new(&inventory.machines, facts)
+    }
+
+    /// Returns the hosts whose addresses matter: some of those of the services, while a machine is lost.
+    pub(crate) fn hosts_to_look_up(&self) -> Vec<String> {
+        if attendance::facts(&self.facts).0.iter().all(|fact| fact.attendance != Attendance::Lost) {
+            return Vec::new();
+        }
+
+        let options =
+            self.cluster.services().all().filter_map(|service| service.stable()?.service.as_ref());
+        let names: BTreeSet<_> = options.flat_map(|options| options.frontend.names()).collect();
+        names.into_iter().filter(|name| is_dns_name(name)).take(LOOKUPS_MAX).collect()
     }
 
     /// Returns the promises of the whole cluster.
@@ -240,6 +260,15 @@ impl Findings {
         ]);
         rows.extend(isolation::row(&self.cluster, &present, read_at));
         rows.extend(https::row(&reports::balancers(&present, now), &self.certificates, now));
+        let Self { dns: keys, reports, lookups, .. } = self;
+        rows.extend(dns::row(&dns::Sources {
+            settings: &settings,
+            keys,
+            reports,
+            lookups,
+            names,
+            read_at,
+        }));
         rows.extend(self.snapshots(&present, store, now));
         rows.extend(data_backups::row(&Sources {
             catalogs: &self.catalogs,
@@ -394,6 +423,7 @@ mod tests {
             catalogs: read(),
             roll_call: read(),
             notifications: read(),
+            dns: read(),
             ..Findings::default()
         };
         findings.apply_to_registry(&Change::Listed(Snapshot::default()));

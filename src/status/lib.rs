@@ -17,6 +17,7 @@ pub mod cli;
 mod conditions;
 mod data_backups;
 mod directory;
+mod dns;
 mod findings;
 mod https;
 mod isolation;

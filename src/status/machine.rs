@@ -10,6 +10,7 @@ use crate::attendance;
 use crate::conditions::{self, ThisMachine};
 use crate::data_backups::{self, Sources};
 use crate::directory;
+use crate::dns;
 use crate::findings::Checked;
 use crate::https::{self, Balancer};
 use crate::names::Names;
@@ -73,6 +74,7 @@ struct Stored {
     catalogs: Values,
     roll_call: Values,
     settings: Values,
+    dns: Values,
     /// That of this machine.
     report: Values,
 }
@@ -219,6 +221,19 @@ impl Stored {
         }
 
         rows.extend(directory::row(settings, now));
+        if !self.dns.is_lost {
+            let (keys, reports, lookups) = (&self.dns, &self.report, &dns::Lookups::new());
+            rows.extend(dns::row(&dns::Sources {
+                settings,
+                keys,
+                reports,
+                lookups,
+                names,
+                read_at: now,
+            }));
+        } else if settings.follows_balancers() {
+            rows.push(Row::unknown(Promise::Dns, "the store does not answer", STORE_COMMAND));
+        }
 
         let report = self.report.all().find_map(|text| serde_json::from_str::<Report>(text).ok());
         if let Some(difference) =
@@ -321,6 +336,7 @@ async fn ask_store(access: &ClusterAccess) -> Result<Stored, UnknownMembers> {
         catalogs,
         roll_call,
         settings,
+        dns,
         report,
     ) = tokio::join!(
         access.members.each(TIMEOUT),
@@ -332,6 +348,7 @@ async fn ask_store(access: &ClusterAccess) -> Result<Stored, UnknownMembers> {
         read(keys, CATALOGS),
         read(keys, ROLL_CALL),
         read(keys, settings::SETTINGS),
+        read(keys, rpc::wire::dns::DIRECTORY),
         read(keys, &report),
     );
     let reboots = reboots.ok().and_then(Result::ok);
@@ -345,6 +362,7 @@ async fn ask_store(access: &ClusterAccess) -> Result<Stored, UnknownMembers> {
         catalogs,
         roll_call,
         settings,
+        dns,
         report,
     })
 }

@@ -3,15 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::mpsc;
+use futures_util::future::join_all;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
+use crate::dns::Lookups;
 use crate::findings::{Findings, Upkeep};
 use crate::snapshots::LastSnapshot;
 use crate::standing::Standing;
 use base::cli::context::Context;
 use base::cli::local_store::LocalStore;
 use base::clock::{Clock as _, SystemClock};
+use base::net::{Net as _, TokioNet};
 use base::tasks::Tasks;
 use cluster::admin::rotation;
 use cluster::admin::securing::Awaited;
@@ -23,6 +26,7 @@ use fleet_api::wire::backups::{CATALOGS, ROLL_CALL};
 use rpc::keys::{Keys, Read};
 use rpc::members_http::MembersClient;
 use rpc::mirror::{self, Change};
+use rpc::wire::dns;
 use rpc::wire::keys_v2::Code;
 use rpc::wire::prefixes::{CERTIFICATES, FRONTENDS};
 use rpc::wire::settings::{LAST_BACKUP, SETTINGS};
@@ -36,6 +40,9 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) const FIRST_TIMEOUT: Duration = Duration::from_mins(1);
 /// Interval between two looks at the findings that change seldom.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval and timeout of the lookups in DNS.
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(15);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Edits that wait for the observer. Their sources wait when there are more.
 const EDITS_MAX: usize = 4_096;
 
@@ -75,6 +82,7 @@ impl Observer {
         };
         // The table names what is missing then.
         timeout(FIRST_TIMEOUT, completed).await.ok();
+        observer.findings.lookups = look_up(observer.findings.hosts_to_look_up()).await;
         observer
     }
 
@@ -93,6 +101,8 @@ impl Observer {
         sources.follow(CATALOGS, |all, change| all.catalogs.apply(change), tasks);
         sources.follow(ROLL_CALL, |all, change| all.roll_call.apply(change), tasks);
         sources.follow(NOTIFICATIONS, |all, change| all.notifications.apply(change), tasks);
+        sources.follow(dns::DIRECTORY, |all, change| all.dns.apply(change), tasks);
+        tasks.spawn_until_stopped("lookups", sources.clone().keep_looking_up());
         tasks.spawn_until_stopped("quorum", sources.clone().check_quorum(pace));
         tasks.spawn_until_stopped("members", sources.clone().check_members(pace));
         let context = LocalStore::of_etcdctl().context().cloned();
@@ -142,6 +152,17 @@ impl Sources {
                 sources.send(move |findings| all.for_each(|it| apply(findings, it))).await;
             }
         });
+    }
+
+    async fn keep_looking_up(self) {
+        loop {
+            sleep(LOOKUP_INTERVAL).await;
+            let (sender, hosts) = oneshot::channel();
+            self.send(|findings| drop(sender.send(findings.hosts_to_look_up()))).await;
+
+            let lookups = look_up(hosts.await.unwrap_or_default()).await;
+            self.send(|findings| findings.lookups = lookups).await;
+        }
     }
 
     async fn check_quorum(self, pace: Pace) {
@@ -216,6 +237,17 @@ impl Sources {
             sleep(UPKEEP_INTERVAL).await;
         }
     }
+}
+
+/// Leaves out the hosts without an answer.
+async fn look_up(hosts: Vec<String>) -> Lookups {
+    let net = TokioNet::default();
+    let found = join_all(hosts.iter().map(|host| timeout(LOOKUP_TIMEOUT, net.resolve(host)))).await;
+    hosts
+        .into_iter()
+        .zip(found)
+        .filter_map(|(host, found)| Some((host, found.ok()?.ok()?)))
+        .collect()
 }
 
 /// Returns the keys that a member without a quorum still has.

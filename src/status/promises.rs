@@ -27,6 +27,7 @@ pub(crate) enum Promise {
     Isolation,
     Kubernetes,
     Https,
+    Dns,
     Updates,
     Snapshots,
     Backup,
@@ -36,7 +37,7 @@ pub(crate) enum Promise {
 }
 
 impl Promise {
-    pub(crate) const ALL: [Self; 18] = [
+    pub(crate) const ALL: [Self; 19] = [
         Self::System,
         Self::Units,
         Self::Config,
@@ -49,6 +50,7 @@ impl Promise {
         Self::Isolation,
         Self::Kubernetes,
         Self::Https,
+        Self::Dns,
         Self::Updates,
         Self::Snapshots,
         Self::Backup,
@@ -88,6 +90,7 @@ impl Promise {
             }
             Self::Kubernetes => ("kubernetes", "The apiservers and the nodes are ready"),
             Self::Https => ("https", "Each balancer completes a TLS handshake for each name"),
+            Self::Dns => ("dns", "DNS leads visitors only to balancers that serve"),
             Self::Updates => ("updates", "Updates arrive, and no reboot is stuck"),
             Self::Snapshots => ("snapshots", "The store itself has a recent backup"),
             Self::Backup => {

@@ -34,8 +34,9 @@ impl Table {
                 row.doubt("nothing has confirmed it", JSON_COMMAND);
             }
 
-            // There an address is that of an apiserver, or the one that a CA has tried.
-            let keeps_addresses = matches!(row.promise, Promise::Kubernetes | Promise::Https);
+            // There an address is that of an apiserver, the one that a CA has tried, or that of a record.
+            let keeps_addresses =
+                matches!(row.promise, Promise::Kubernetes | Promise::Https | Promise::Dns);
             let lines = row.problems.iter_mut().chain(&mut row.doubts).map(|line| &mut line.text);
             for text in lines.chain([&mut row.summary]) {
                 *text = text.replace(char::is_control, " ");

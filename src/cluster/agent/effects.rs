@@ -18,7 +18,9 @@ use base::env_file;
 use base::exit::chain;
 use base::host::Program;
 use provision::wire::kept::SettingsCopy;
-use rpc::wire::settings::{ACME, BACKUP, BACKUP_KEEP, REBOOT_WINDOW, RebootWindow, UPDATE_SERVER};
+use rpc::wire::settings::{
+    ACME, BACKUP, BACKUP_KEEP, BALANCER_HOOK, DNS, REBOOT_WINDOW, RebootWindow, UPDATE_SERVER,
+};
 use update::engine::config::OF_CLUSTER as UPDATE_CONF;
 use update::engine::orders::{Orders, PATH as UPDATE_ORDERS};
 
@@ -26,6 +28,8 @@ use update::engine::orders::{Orders, PATH as UPDATE_ORDERS};
 pub(crate) const BACKUP_OF_CLUSTER: &str = "/etc/corebox/settings/backup.env";
 const VULCAND_ENV: &str = "/etc/corebox/settings/vulcand.env";
 const NOTIFIER_ENV: &str = "/etc/corebox/settings/notify.env";
+/// It changes with the settings that `corebox-dns.service` reads from the store, and starts that unit.
+const DNS_MARK: &str = "/etc/corebox/settings/dns";
 /// Timeout for a call of `systemctl` or `sshd`. None waits for a job.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -37,11 +41,12 @@ pub(super) enum Reader {
     UpdateEngine,
     BackupTimer,
     Notifier,
+    DnsKeeper,
     Docker,
 }
 
 /// Returns the files with variables. One without any is removed.
-fn variable_files(copy: &SettingsCopy, has_backups: bool) -> [(&'static str, String, u32); 5] {
+fn variable_files(copy: &SettingsCopy, has_backups: bool) -> [(&'static str, String, u32); 6] {
     let settings = &copy.settings;
     let (mut update, mut backup, mut vulcand) = (Vec::new(), Vec::new(), Vec::new());
 
@@ -74,7 +79,13 @@ fn variable_files(copy: &SettingsCopy, has_backups: bool) -> [(&'static str, Str
         .filter_map(|(key, _)| copy.secrets.get(&settings.get(key)?.secret));
     let notifier = urls.flat_map(Clone::clone).collect();
 
+    let serials =
+        [DNS.name, BALANCER_HOOK.name].into_iter().filter(|_| settings.follows_balancers());
+    let serials = serials
+        .filter_map(|name| Some((name.to_owned(), settings.0.get(name)?.serial.to_string())));
+
     [
+        (DNS_MARK, serials.collect(), 0o644),
         (NOTIFIER_ENV, notifier, 0o600),
         (UPDATE_CONF, update, 0o644),
         (UPDATE_ORDERS, Orders::variables(settings), 0o644),
@@ -140,6 +151,7 @@ impl Agent {
                 let is_of_updates = [UPDATE_CONF, UPDATE_ORDERS].contains(&path);
                 pending.extend(is_of_updates.then_some(Reader::UpdateEngine));
                 pending.extend((path == NOTIFIER_ENV).then_some(Reader::Notifier));
+                pending.extend((path == DNS_MARK).then_some(Reader::DnsKeeper));
                 pending.extend((path == BACKUP_OF_CLUSTER).then_some(Reader::BackupTimer));
             }
         }
@@ -147,7 +159,9 @@ impl Agent {
             return invalid("the keys for the backups cannot be read; set `backup` again");
         }
         match copy.settings.secrets().iter().find(|name| !copy.secrets.contains_key(*name)) {
-            Some(name) => invalid(format!("the secret `{name}` cannot be read; set its URL again")),
+            Some(name) => {
+                invalid(format!("the secret `{name}` cannot be read; set its URL or its key again"))
+            }
             None => Ok(()),
         }
     }
@@ -159,6 +173,7 @@ impl Agent {
             Reader::UpdateEngine => ("try-reload-or-restart", "update-engine.service"),
             Reader::BackupTimer => ("start", "etcd-backup.timer"),
             Reader::Notifier => ("restart", "corebox-notifier.service"),
+            Reader::DnsKeeper => ("restart", "corebox-dns.service"),
             Reader::Docker => ("try-reload-or-restart", "docker.service"),
         };
         // A masked unit reads nothing, and `systemctl` refuses any job for it.

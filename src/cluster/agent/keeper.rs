@@ -7,6 +7,7 @@
 //! ```
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +23,7 @@ use crate::error::Result;
 use crate::settings::{self, Draft};
 use crate::store::Store;
 use base::cli::local_store::TLS_FOLDER;
+use base::env_file;
 use base::exit::chain;
 use base::tasks::Tasks;
 use provision::wire::kept::{COPY, SEED, SUCCESSOR, SettingsCopy, Successor};
@@ -193,6 +195,7 @@ impl<'a> Keeper<'a> {
             admin_keys,
             has_local_backups: backups.get("BACKUP_PLACE").is_some_and(|it| it.starts_with('/')),
             problems: Vec::new(),
+            public_addresses: public_addresses(agent),
             update: None,
             look: None,
             open_ports: self.firewall.open.clone(),
@@ -209,6 +212,13 @@ impl<'a> Keeper<'a> {
         }
         self.outcome.send_if_modified(|known| std::mem::replace(known, outcome.clone()) != outcome);
     }
+}
+
+fn public_addresses(agent: &Agent) -> Vec<IpAddr> {
+    let variables =
+        env_file::parse(&std::fs::read(agent.root.at("/etc/environment")).unwrap_or_default());
+    let names = ["COREOS_PUBLIC_IPV4", "COREOS_PUBLIC_IPV6"];
+    names.into_iter().filter_map(|name| variables.get(name)?.parse().ok()).collect()
 }
 
 /// Returns the fingerprints of the CAs that the machine trusts now.

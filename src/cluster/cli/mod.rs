@@ -4,6 +4,7 @@ mod access;
 mod agent;
 mod cluster;
 mod context;
+mod dns_keeper;
 mod install;
 mod machine;
 mod settings;
@@ -29,7 +30,7 @@ const DIRECTORY_HELP: &str = "Directory of the cluster [default: the name of the
 /// Function that keeps finding the problems of this machine. `corebox status` has it, which stands above this crate.
 pub type Watcher = fn(watch::Sender<Observed>) -> Pin<Box<dyn Future<Output = !>>>;
 
-pub fn commands() -> [Command; 7] {
+pub fn commands() -> [Command; 8] {
     [
         cluster::command(),
         context::command(),
@@ -38,6 +39,7 @@ pub fn commands() -> [Command; 7] {
         machine::command(),
         update::command(),
         agent::command(),
+        dns_keeper::command(),
     ]
 }
 
@@ -55,6 +57,7 @@ pub fn run(
         "token" => token::run,
         "machine" => machine::run,
         update::NAME => update::run,
+        dns_keeper::NAME => dns_keeper::run,
         agent::NAME => return Some(agent::run(matches, watcher, output)),
         _ => return None,
     };

@@ -14,7 +14,7 @@ use crate::itself;
 use crate::machines;
 use crate::settings::in_force::{Facts, Row, configured_on};
 use crate::settings::values::{self, FORMS, SSH};
-use crate::settings::{self, Draft, firewall_trial, logins, ports, some_of};
+use crate::settings::{self, Draft, firewall_trial, logins, ports, some_of, zones};
 use crate::store::Store;
 use crate::webhook::{self, Test};
 use base::cli::context::{Context, Contexts};
@@ -27,7 +27,7 @@ use rpc::document;
 use rpc::keys::{Keys as _, Write};
 use rpc::wire::report::sentence;
 use rpc::wire::settings::{
-    ACME, ACME_DIRECTORY, BACKUP, FIREWALL, LAST_BACKUP, MEMBERS, SSH_KEYS, Settings, SshKey,
+    ACME, ACME_DIRECTORY, BACKUP, DNS, FIREWALL, LAST_BACKUP, MEMBERS, SSH_KEYS, Settings, SshKey,
 };
 use rpc::wire::trust::{CLIENTS, Client, SECRETS};
 
@@ -211,6 +211,10 @@ async fn set(
         try_bucket(&backup.place, keys, matches, output).await?;
     }
 
+    if names.contains(DNS.name) && !matches.get_flag("no-check") {
+        zones::try_key(store, after).await?;
+    }
+
     let tried = after
         .settings
         .get(&FIREWALL)
@@ -257,11 +261,14 @@ async fn set(
     if names.contains(MEMBERS.name) {
         advise_on_members(store, output).await?;
     }
+    if names.contains(DNS.name) {
+        return spread.and(zones::await_records(store, &settings, output).await);
+    }
     spread
 }
 
 pub(super) fn no_check() -> Arg {
-    switch("no-check", "Do not try the bucket for backups from this computer")
+    switch("no-check", "Do not try the bucket for backups or the DNS provider from this computer")
 }
 
 /// Tries a bucket with only the variables that the members get, unless the command has [`no_check`]. A directory has none.

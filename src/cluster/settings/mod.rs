@@ -12,6 +12,7 @@ pub(crate) mod in_force;
 pub(crate) mod logins;
 pub(crate) mod ports;
 pub(crate) mod values;
+pub(crate) mod zones;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,10 +30,11 @@ use base::wait;
 use provision::wire::kept::SettingsCopy;
 use rpc::document;
 use rpc::keys::{Keys as _, Write};
-use rpc::wire::prefixes::ISSUERS;
+use rpc::wire::dns::ZONES;
+use rpc::wire::prefixes::{ISSUERS, VULCAND};
 use rpc::wire::report::{Difference, Report};
 use rpc::wire::settings::{
-    ACME, ACME_DIRECTORY, BACKUP, LAST_BACKUP, PEOPLE, REVOKED, SETTINGS, Settings,
+    ACME, ACME_DIRECTORY, BACKUP, DNS, LAST_BACKUP, PEOPLE, REVOKED, SETTINGS, Settings,
 };
 use rpc::wire::trust::{CLIENTS, Client, REPORTS, SECRETS, is_machine_id};
 
@@ -98,6 +100,10 @@ impl Draft {
             if !is_on {
                 document::remove(&store.keys, LAST_BACKUP).await?;
             }
+        }
+        // The balancers would go on asking for proofs by DNS.
+        if has_changed(DNS.name) && settings.dns().is_none() {
+            document::remove(&store.keys, &format!("{VULCAND}/{ZONES}")).await?;
         }
         if has_changed(ACME.name) || has_changed(ACME_DIRECTORY.name) {
             write_issuer(store, settings).await?;

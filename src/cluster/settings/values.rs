@@ -6,6 +6,7 @@ use std::path::{Component, Path};
 use crate::admin::configs::{BACKUPS_KEPT, S3_VARIABLES};
 use crate::error::{CommandError, Result, invalid};
 use crate::settings::in_force::Configured;
+use crate::settings::zones;
 use crate::webhook::{self, Webhook};
 use base::cli::environment;
 use base::cli::local_store::LocalStore;
@@ -14,15 +15,15 @@ use base::url::Url;
 use provision::wire::kept::SettingsCopy;
 use rpc::wire::firewall::{self, Firewall, FirewallSetting, OPENINGS_MAX, Opening};
 use rpc::wire::settings::{
-    ACME, ACME_DIRECTORY, BACKUP, BACKUP_KEEP, Backup, DATA_BACKUPS, FIREWALL, HEARTBEAT,
-    ISOLATE_STACKS, Key, LOCAL_BACKUPS, MEMBERS, NOTIFY, REBOOT_WINDOW, REGISTRY_MIRROR,
+    ACME, ACME_DIRECTORY, BACKUP, BACKUP_KEEP, BALANCER_HOOK, Backup, DATA_BACKUPS, DNS, FIREWALL,
+    HEARTBEAT, ISOLATE_STACKS, Key, LOCAL_BACKUPS, MEMBERS, NOTIFY, REBOOT_WINDOW, REGISTRY_MIRROR,
     RebootWindow, SSH_KEYS, SealedUrl, Settings, UPDATE_SERVER,
 };
 
 /// Name of the setting that replaces all ssh keys.
 pub(crate) const SSH: &str = "ssh-keys";
 /// Names of the settings, each with the form of its value.
-pub(crate) const FORMS: [(&str, &str); 15] = [
+pub(crate) const FORMS: [(&str, &str); 17] = [
     (SSH, "FILE[,FILE]…"),
     (MEMBERS.name, "NUMBER"),
     (BACKUP.name, "s3://BUCKET/PREFIX, with the keys in AWS_*; DIRECTORY; off"),
@@ -37,6 +38,11 @@ pub(crate) const FORMS: [(&str, &str); 15] = [
     (REBOOT_WINDOW.name, "START/LENGTH[/ZONE], as in 'Thu 04:00/1h/Europe/Berlin'; off"),
     (ACME.name, "on or EMAIL, which accept the CA's terms; off"),
     (ACME_DIRECTORY.name, "URL; off for Let's Encrypt"),
+    (
+        DNS.name,
+        "PROVIDER:ZONE[,ZONE]… of cloudflare, digitalocean, hetzner or route53, or rfc2136://SERVER/ZONE, with the key in COREBOX_DNS_KEY; off",
+    ),
+    (BALANCER_HOOK.name, "URL of a webhook that gets the balancers at each change; off"),
     (REGISTRY_MIRROR.name, "URL[,URL]…; off"),
     (FIREWALL.name, "on; the ports to open, as in '5432 from 192.0.2.0/24,53/udp'; off"),
     (
@@ -44,6 +50,12 @@ pub(crate) const FORMS: [(&str, &str); 15] = [
         "URL of a webhook for problems; slack+, ntfy+, discord+ or teams+URL for their formats; off",
     ),
     (HEARTBEAT.name, "URL that is called each minute while all is well; off"),
+];
+/// Settings with a URL that is a secret, each with its variable.
+const SEALED_URLS: [(&Key<SealedUrl>, &str); 3] = [
+    (&NOTIFY, webhook::SETTINGS[0].1),
+    (&HEARTBEAT, webhook::SETTINGS[1].1),
+    (&BALANCER_HOOK, zones::HOOK_VARIABLE),
 ];
 const SWITCHES: [&Key<bool>; 3] = [&DATA_BACKUPS, &LOCAL_BACKUPS, &ISOLATE_STACKS];
 pub(super) const ON: &str = "on";
@@ -75,8 +87,11 @@ pub(crate) fn split(text: &str) -> Result<(&'static str, &str)> {
 /// Changes a setting other than [`SSH`] at a Unix time.
 pub(crate) fn set(copy: &mut SettingsCopy, (name, text): (&str, &str), now: u64) -> Result<()> {
     let given = Some(text).filter(|text| *text != OFF);
-    let settings = &mut copy.settings;
+    if name == DNS.name {
+        return zones::set(copy, given, now);
+    }
 
+    let settings = &mut copy.settings;
     if name == MEMBERS.name {
         settings.set(&MEMBERS, &number(name, text, MEMBERS_MAX)?, now);
     } else if name == BACKUP_KEEP.name {
@@ -87,8 +102,7 @@ pub(crate) fn set(copy: &mut SettingsCopy, (name, text): (&str, &str), now: u64)
         let secret = if variables.is_empty() { String::new() } else { secret };
         copy.secrets.insert(secret.clone(), variables);
         settings.set(&BACKUP, &Backup { place: given.unwrap_or_default().to_owned(), secret }, now);
-    } else if let Some((key, variable)) = webhook::SETTINGS.iter().find(|(key, _)| key.name == name)
-    {
+    } else if let Some((key, variable)) = SEALED_URLS.iter().find(|(key, _)| key.name == name) {
         let mut sealed = SealedUrl::default();
         if let Some(url) = given {
             sealed.host =
@@ -129,7 +143,7 @@ pub(crate) fn set(copy: &mut SettingsCopy, (name, text): (&str, &str), now: u64)
     Ok(())
 }
 
-/// Returns a sentence for each kind of backups that a change gives up. `has_backups` is `true` if the store has been
+/// Returns a sentence for each kind of backups, and for DNS records, that a change gives up. `has_backups` is `true` if the store has been
 /// backed up, since a machine of 0.3.0 does not tell what its config says.
 pub(crate) fn losses(
     before: &Settings,
@@ -146,6 +160,13 @@ pub(crate) fn losses(
             "the store is no longer backed up, and the cluster loses its access to any backups in a bucket"
                 .to_owned(),
         );
+    }
+
+    let [had, has] = [before, after].map(|all| all.dns().unwrap_or_default().zones.names);
+    if let Some(zone) = had.difference(&has).next() {
+        losses.push(format!(
+            "the DNS records in {zone} stay as they are when a machine fails, and its wildcard certificates are not renewed"
+        ));
     }
 
     let usual =
@@ -320,10 +341,12 @@ fn shown(settings: &Settings, key: &str) -> String {
         format!("{added} added, {} refused; see `corebox access list`", keys.len() - added)
     } else if key == BACKUP.name {
         settings.get(&BACKUP).unwrap_or_default().place
-    } else if let Some((own, _)) = webhook::SETTINGS.iter().find(|(own, _)| own.name == key) {
+    } else if let Some((own, _)) = SEALED_URLS.iter().find(|(own, _)| own.name == key) {
         settings.get(own).unwrap_or_default().host
     } else if let Some(own) = SWITCHES.iter().find(|own| own.name == key) {
         if settings.get(own) == Some(true) { ON } else { OFF }.to_owned()
+    } else if key == DNS.name {
+        return settings.dns().map_or_default(|own| dns::setting::shown(&own));
     } else if key == REBOOT_WINDOW.name {
         shown_window(&settings.get(&REBOOT_WINDOW).unwrap_or_default())
     } else if key == FIREWALL.name {

@@ -9,6 +9,7 @@ use similar::TextDiff;
 use tokio::time::{Instant, sleep};
 
 use crate::arguments::WaitLimit;
+use crate::services::dns::Shown;
 use crate::session::{CommandResult, Session};
 use crate::stack::LEAVE_DATA;
 use crate::targets::base_name;
@@ -61,7 +62,9 @@ impl Session {
         }
         let file = self.with_guards(&name, (stored.as_ref(), file)).await;
         let file = file.map_err(|error| self.failed("Error deploying", &error))?;
-        self.check_routes(&[(&name, stored.as_ref(), &file)], consent).await?;
+        let replacement = [(name.as_str(), stored.as_ref(), &file)];
+        self.show_records(&replacement, Shown::New).await;
+        self.check_routes(&replacement, consent).await?;
 
         let answer = self.client.deploy(&name, &Deploy { hold, ..Deploy::of(&file) }).await;
         let service = answer.map_err(|error| self.failed("Error deploying", &error))?;

@@ -2,6 +2,7 @@
 
 pub(crate) mod copying;
 pub(crate) mod deploying;
+pub(crate) mod dns;
 pub(crate) mod guarding;
 pub(crate) mod instances;
 pub(crate) mod logs;

@@ -24,6 +24,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::arguments::WaitLimit;
 use crate::delegated::parcel::Parcel;
+use crate::services::dns::Shown;
 use crate::session::{CommandResult, Session};
 use crate::stack::building::Order;
 use crate::stack::compose_files::Disk;
@@ -127,11 +128,19 @@ impl Session {
 
         let is_given = deploy.consent.is_given || deploy.extent == Extent::PlanOnly;
         let differences = self.check(&facts, Consent { is_given, ..deploy.consent }).await?;
+        let all = facts
+            .stack
+            .services
+            .iter()
+            .map(|new| (new.unit.as_str(), facts.state.file(new), &new.file));
+        let all: Vec<_> = all.collect();
         if deploy.extent == Extent::PlanOnly {
             self.show_plan(&facts, &differences);
+            self.show_records(&all, Shown::All).await;
             return Ok(());
         }
 
+        self.show_records(&all, Shown::New).await;
         self.get_consent(&facts, &differences, deploy.consent).await?;
         let tried = facts.try_out(&cluster, self).await;
         self.told(tried)?;

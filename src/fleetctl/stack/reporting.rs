@@ -13,6 +13,7 @@ use stacks::compose::Stack;
 use stacks::error::StackError;
 use stacks::gather::Facts;
 use stacks::progress::{Progress, Report, Warning};
+use stacks::state::options_of;
 
 impl Report for Session {
     fn progress(&mut self, progress: Progress<'_>) {
@@ -108,7 +109,9 @@ impl Session {
         let machines = self.client.machines().await.unwrap_or_default();
         for service in &stack.services {
             let ports: Vec<_> = service.file.values(SECTION, "Publish").collect();
-            if ports.is_empty() {
+            let options = options_of(service.unit.as_str(), &service.file);
+            let everywhere: Vec<_> = options.cluster_ports().map(|port| port.to_string()).collect();
+            if ports.is_empty() && everywhere.is_empty() {
                 continue;
             }
             let Ok(Some(now)) = self.client.service(service.unit.as_str()).await else { continue };
@@ -117,8 +120,13 @@ impl Session {
                 .filter(|machine| now.instances.iter().any(|one| one.machine_id == machine.id));
             let hosts: Vec<_> = hosts.map(|machine| &*machine.primary_ip).collect();
             if !hosts.is_empty() {
-                let (ports, hosts) = (ports.join(", "), hosts.join(", "));
-                self.output.line(format_args!("{} publishes {ports} on {hosts}", service.key));
+                let places = [
+                    (ports.join(", "), hosts.join(", ")),
+                    (everywhere.join(", "), "every machine".to_owned()),
+                ];
+                for (ports, hosts) in places.iter().filter(|(ports, _)| !ports.is_empty()) {
+                    self.output.line(format_args!("{} publishes {ports} on {hosts}", service.key));
+                }
                 self.show_reach(service.unit.as_str(), &service.file).await;
             }
         }

@@ -39,6 +39,8 @@ impl Session {
                 for unit in waiting.collect::<std::collections::BTreeSet<_>>() {
                     self.output.line(format_args!("Unit {unit} is stopped: its data is here, so it waits for `corebox undrain`"));
                 }
+                let awaited = self.await_visitors(&id).await;
+                awaited.or_else(|exit| if keeps_mark { Ok(()) } else { Err(exit) })?;
                 self.output.line(format_args!("Machine {id} has no units left to move"));
                 return Ok(());
             }

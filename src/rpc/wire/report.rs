@@ -57,6 +57,9 @@ pub struct MachineState {
     /// `true` if it makes backups, and keeps them in a directory.
     pub has_local_backups: bool,
     pub problems: Vec<OwnProblem>,
+    /// Addresses at which visitors reach it, one of each family.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub public_addresses: Vec<IpAddr>,
     /// Ports that its firewall lets through; `None` if it has none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub open_ports: Option<Vec<Opening>>,

@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::wire::dns::DnsSetting;
 use crate::wire::firewall::FirewallSetting;
 use crate::wire::scope::Scope;
 use base::clock::Timestamp;
@@ -56,6 +57,10 @@ pub const FIREWALL: Key<FirewallSetting> = Key::new("firewall");
 pub const NOTIFY: Key<SealedUrl> = Key::new("notify");
 /// URL that is called while there are none.
 pub const HEARTBEAT: Key<SealedUrl> = Key::new("heartbeat");
+/// Provider and zones of the DNS records that the cluster keeps.
+pub const DNS: Key<DnsSetting> = Key::new("dns");
+/// Webhook that gets the balancers at each change.
+pub const BALANCER_HOOK: Key<SealedUrl> = Key::new("balancer-hook");
 /// The last copy of the cluster's directory that the owner has confirmed.
 pub const DIRECTORY_COPY: Key<DirectoryCopy> = Key::new("directory-copy");
 
@@ -83,8 +88,16 @@ const OF_ALL: [&str; 8] = [
     REGISTRY_MIRROR.name,
     FIREWALL.name,
 ];
-const OF_HOLDERS: [&str; 6] =
-    [MEMBERS.name, BACKUP.name, BACKUP_KEEP.name, ACME.name, NOTIFY.name, HEARTBEAT.name];
+const OF_HOLDERS: [&str; 8] = [
+    MEMBERS.name,
+    BACKUP.name,
+    BACKUP_KEEP.name,
+    ACME.name,
+    NOTIFY.name,
+    HEARTBEAT.name,
+    DNS.name,
+    BALANCER_HOOK.name,
+];
 
 /// Name of a setting, with the type of its value. One that ends in `/` begins the names of a list.
 #[derive(Debug)]
@@ -220,12 +233,29 @@ impl Settings {
 
     /// Returns the names of the secrets that its values have.
     pub fn secrets(&self) -> BTreeSet<String> {
-        let of_urls =
-            [NOTIFY, HEARTBEAT].into_iter().filter_map(|key| Some(self.get(&key)?.secret));
+        let of_urls = [NOTIFY, HEARTBEAT, BALANCER_HOOK]
+            .into_iter()
+            .filter_map(|key| Some(self.get(&key)?.secret));
         of_urls
             .chain(self.get(&BACKUP).map(|it| it.secret))
+            .chain(self.dns().map(|it| it.secret))
             .filter(|name| !name.is_empty())
             .collect()
+    }
+
+    /// Returns the setting [`DNS`], unless it is off.
+    pub fn dns(&self) -> Option<DnsSetting> {
+        self.get(&DNS).filter(|dns| !dns.provider.is_empty())
+    }
+
+    /// Returns the setting [`BALANCER_HOOK`], unless it is off.
+    pub fn balancer_hook(&self) -> Option<SealedUrl> {
+        self.get(&BALANCER_HOOK).filter(|hook| !hook.secret.is_empty())
+    }
+
+    /// Returns `true` if a member has to follow the balancers.
+    pub fn follows_balancers(&self) -> bool {
+        self.dns().is_some() || self.balancer_hook().is_some()
     }
 
     /// Returns an element of a list.

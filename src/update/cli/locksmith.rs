@@ -171,6 +171,7 @@ pub(super) async fn local_machine(
         disk: Arc::new(Files),
         systemd: Arc::new(DbusSystemd::system(tasks)),
         fleet: FleetClient::new(http, fleet, FLEET_TIMEOUT),
+        keys: Arc::new(KeysClient::new(place.store.http.clone(), place.store.endpoints.clone())),
         members: (!place.flags.ignore_members)
             .then_some(place.store.clone())
             .map(|Connection { http, endpoints }| Members { http, endpoints }),

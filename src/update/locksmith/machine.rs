@@ -29,6 +29,7 @@ use base::systemd::{Systemd, SystemdError, UnitName};
 use fleet_api::client::drain::{self, Drained};
 use fleet_api::client::{FleetClient, turns};
 use fleet_api::wire::registry::DRAIN_FOR_RESTART;
+use rpc::keys::Keys;
 use rpc::wire::settings::Urgency;
 
 /// Timeout for the message to the people on the machine.
@@ -221,6 +222,8 @@ pub struct LocalMachine {
     pub fleet: FleetClient,
     /// Members of the store. `None` if a reboot does not wait for them.
     pub members: Option<Members>,
+    /// Keys of the store, which tell whether DNS still names this machine.
+    pub keys: Arc<dyn Keys>,
 }
 
 impl LocalMachine {
@@ -273,7 +276,14 @@ impl LocalMachine {
             // fleet may be off. If it runs, it stops its units with the machine.
             Err(error) => {
                 tracing::info!(why = %error, "units of the cluster stay here until the end");
+                return Ok(());
             }
+        }
+
+        // The stop of the balancer would wait too, but by then the units with data are down.
+        let announce = || tracing::info!("waiting until no DNS cache names this machine");
+        if let Err(why) = rpc::dns::await_absence(&*self.keys, &id, announce).await {
+            tracing::info!(%why, "visitors may still come to this machine");
         }
         Ok(())
     }

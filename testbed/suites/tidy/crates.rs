@@ -11,7 +11,7 @@ const LAYERS: [&str; 7] = [
     "base",
     "rpc",
     "fleet-api store",
-    "confd etcd flannel fleet init provision rkt update vulcand",
+    "confd dns etcd flannel fleet init provision rkt update vulcand",
     "etcdctl kubernetes stacks",
     "backup cluster fleetctl",
     "status",
