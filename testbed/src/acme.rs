@@ -8,12 +8,13 @@ use serde_json::json;
 
 use crate::cluster::{Cluster, Kind};
 use crate::error::LabError;
+use crate::name_servers::{NameServers, SECONDARY};
 use crate::net::Net;
 use crate::operator::{NAME, Operator};
 use crate::process::{Lifetime, Program, RunningProgram};
 use base::net::tls::{Secret, Subject};
 
-/// The members. The CA reaches the name at the first one.
+/// The members. In a flat lab the CA reaches each name at the first one.
 pub const MEMBERS: [u8; 3] = [1, 2, 3];
 /// Worker whose token lets it serve TLS.
 pub const BALANCER: u8 = 4;
@@ -25,12 +26,24 @@ const BOOT: Duration = Duration::from_mins(3);
 pub const UNIT: &str = "[Service]\nExecStart=/usr/bin/busybox httpd -f -p 8080 -h /usr/share/corebox/example\n\
     [X-Service]\nInstances=2\nPort=8080\nRoute=Host(`shop.example`)\nHealthyAfter=1s\nResponseHeader=X-Lab: 1\n";
 
+/// Source of the CA's answers from DNS.
+#[derive(Debug)]
+enum Names {
+    /// Each name leads to the first member.
+    Fixed {
+        _server: RunningProgram,
+    },
+    Zones {
+        _servers: NameServers,
+    },
+}
+
 /// The cluster with its CA.
 #[derive(Debug)]
 pub struct Site {
     /// The CA.
     pub pebble: RunningProgram,
-    _names: RunningProgram,
+    _names: Names,
     log: PathBuf,
     /// Lines that the config of a member needs for this CA.
     settings: String,
@@ -58,7 +71,7 @@ impl Site {
         Self::in_lab_of(Cluster::empty(kind, Lifetime::Owned)?, validity)
     }
 
-    /// The same in a lab like a hoster.
+    /// The same in a lab like a hoster, whose [zones](crate::name_servers) are empty.
     pub fn at_a_hoster(kind: Kind, validity: u32) -> Result<Self, LabError> {
         Ok(Self::in_lab_of(Cluster::at_a_hoster(kind)?, validity)?.0)
     }
@@ -89,19 +102,24 @@ impl Site {
                 Program::line("env -u http_proxy -u HTTP_PROXY -C").arg(&dir).args(line.split(' '));
             program.inside(cluster.lab().id()).start(Lifetime::Owned, &dir.join(log))
         };
-        let names = format!(
-            "pebble-challtestsrv -dns01 127.0.0.1:8053 -http01= -https01= -tlsalpn01= -management 127.0.0.1:8055 \
-             -defaultIPv6= -defaultIPv4 {}",
-            if cluster.net().is_hoster() {
-                crate::hoster::public(MEMBERS[0])
-            } else {
+        let (names, resolver) = if cluster.net().is_hoster() {
+            (
+                Names::Zones { _servers: NameServers::start(cluster.lab(), &operator)? },
+                format!("{SECONDARY}:53"),
+            )
+        } else {
+            let line = format!(
+                "pebble-challtestsrv -dns01 127.0.0.1:8053 -http01= -https01= -tlsalpn01= -management 127.0.0.1:8055 \
+                 -defaultIPv6= -defaultIPv4 {}",
                 Net::address(MEMBERS[0])
-            }
-        );
-        let names = start(&names, "names.log")?;
+            );
+            (Names::Fixed { _server: start(&line, "names.log")? }, "127.0.0.1:8053".to_owned())
+        };
         // Three refused nonces in a row would cost a test its time, and no reuse makes each renewal a whole order.
-        let pebble = "PEBBLE_VA_NOSLEEP=1 PEBBLE_WFE_NONCEREJECT=0 PEBBLE_AUTHZREUSE=0 pebble -config pebble.json -dnsserver 127.0.0.1:8053";
-        let pebble = start(pebble, "pebble.log")?;
+        let pebble = format!(
+            "PEBBLE_VA_NOSLEEP=1 PEBBLE_WFE_NONCEREJECT=0 PEBBLE_AUTHZREUSE=0 pebble -config pebble.json -dnsserver {resolver}"
+        );
+        let pebble = start(&pebble, "pebble.log")?;
 
         let members = MEMBERS.map(|number| Net::address(number).to_string()).join(",");
         operator.run(&format!(

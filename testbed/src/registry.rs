@@ -113,6 +113,19 @@ pub fn start(lab: &Lab) -> Result<RunningProgram, LabError> {
     Ok(running)
 }
 
+/// Pushes this computer's `dnsmasq`, as a server of TCP and UDP.
+pub fn push_dnsmasq(lab: &Lab) -> Result<(), LabError> {
+    let copy = "cp --parents \"$0\" $(ldd \"$0\" | grep -o '/[^ ]*') .
+        mkdir etc; echo nobody:x:65534:65534::/: > etc/passwd";
+    let settings = json!({"Entrypoint": ["/usr/sbin/dnsmasq", "--no-daemon", "--no-resolv"], "StopSignal": "SIGKILL"});
+    push_image(
+        lab,
+        ("library/dnsmasq", "latest"),
+        (copy, Path::new("/usr/sbin/dnsmasq")),
+        &settings,
+    )
+}
+
 /// Pushes stand-ins for the images that each node of Kubernetes pulls: containerd's sandbox, and CoreDNS.
 pub(crate) fn push_kubernetes(lab: &Lab, coredns: &Path) -> Result<(), LabError> {
     let usr = crate::nodes::usr::unpacked()?;

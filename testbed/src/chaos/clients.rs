@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use super::world::{MEMBERS, WORKERS, World};
 use crate::error::{LabError, chain};
 use crate::operator::Operator;
-use crate::wait;
+use crate::{name_servers, wait};
 
 /// Name of the database's client.
 pub(super) const DATABASE: &str = "the database";
@@ -39,7 +39,12 @@ const FUNCTIONS: &str =
     "export ETCDCTL_API=3 PGPASSWORD=chaos PGCONNECT_TIMEOUT=2 PGSSLMODE=disable
     sql() { timeout 15 /usr/sbin/chroot postgres psql -h $WORKERS -U chaos -qAtc \"$1\"; }";
 
-static SCRIPTS: [Scripts; 3] = [
+static SCRIPTS: [Scripts; 4] = [
+    Scripts {
+        name: "the site by DNS",
+        request: "curl -sSf -m 15 --cacert root.pem --resolve shop.example:443:$(address_of shop.example $N) https://shop.example/",
+        read: None,
+    },
     Scripts {
         name: "the site",
         // Like a browser, curl tries the next address if it cannot connect.
@@ -84,7 +89,7 @@ pub(super) struct Expected {
 pub(super) struct Clients {
     operator: Operator,
     numbers: Arc<Mutex<Vec<u8>>>,
-    records: [Mutex<Record>; 3],
+    records: [Mutex<Record>; 4],
     failures: Mutex<Vec<(&'static str, String)>>,
     has_run_twice: AtomicBool,
     expected: Mutex<Expected>,
@@ -201,7 +206,7 @@ impl Clients {
     }
 
     fn of_database(&self) -> &Mutex<Record> {
-        let [_, _, database] = &self.records;
+        let [.., database] = &self.records;
         database
     }
 
@@ -212,7 +217,8 @@ impl Clients {
             crate::hoster::listed(&numbers)
         });
         let variables = format!("N={number} RING={RING} MEMBERS={members} WORKERS={workers}");
-        self.operator.program(&format!("{variables}; {FUNCTIONS}\n{script}")).run(REQUEST)
+        let lookup = name_servers::lookup();
+        self.operator.program(&format!("{variables}; {FUNCTIONS}\n{lookup}\n{script}")).run(REQUEST)
     }
 
     /// Returns the requests that have failed since the last call: their client, and why.

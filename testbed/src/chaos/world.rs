@@ -17,9 +17,9 @@ use crate::net::Net;
 use crate::nodes::Node;
 use crate::operator::{NAME, Operator, with_agent};
 use crate::process::Program;
-use crate::{hoster, registry, wait};
+use crate::{hoster, name_servers, registry, wait};
 
-/// Places of the members. They are listed by private addresses. The CA and the operator's context rely on those of the first.
+/// Places of the members. They are listed by private addresses. The operator's context relies on those of the first.
 pub(super) const MEMBERS: std::ops::Range<usize> = 0..3;
 /// Places of the workers that stay.
 pub(super) const WORKERS: std::ops::Range<usize> = 3..6;
@@ -93,6 +93,7 @@ impl World {
         ))?;
         (MEMBERS.start + 1..WORKERS.end).try_for_each(|place| self.install(place))?;
         self.is_well(BOOT)?;
+        self.operator().run(&name_servers::setting("shop.example"))?;
         self.refresh_configs()?;
 
         let (units, postgres) = (

@@ -14,7 +14,7 @@ use testbed::operator::with_agent;
 use testbed::process::{Lifetime, Program, RunningProgram};
 use testbed::progress::{Steps, say};
 use testbed::vm::{Vm, emulator_options, stock};
-use testbed::{hoster, inputs, registry, wait};
+use testbed::{hoster, inputs, name_servers, registry, wait};
 
 use super::channel::{self, FEED_DIRECTORY};
 use super::{THREE, manual, released, rolling};
@@ -28,6 +28,9 @@ const INSTALL_LIMIT: Duration = Duration::from_hours(1);
 const CLONE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 /// The page's feed.
 const FEED_URL: &str = "https://updates.example/corebox/stable.json";
+/// The page's provider of DNS, and its key.
+const PROVIDER: &str =
+    "COREBOX_DNS_KEY=$(cat ~/cloudflare-token) corebox cluster set dns=cloudflare:git.example";
 /// Texts of the page, and those of the lab. Its registry has one tag of each image, so a variable makes the new version.
 const CHANGES: [(&str, &str); 3] = [
     (":${GITEA:-1.27}", "\n    hostname: v${GITEA:-1.27}"),
@@ -83,6 +86,7 @@ impl Reader {
     fn script(&self, block: &manual::pages::Block) -> String {
         let script = block.script.replace(FEED_URL, &FileServer::feed_url());
         let script = script.replace(FEED_DIRECTORY, &self.feed().to_string_lossy());
+        let script = script.replace(PROVIDER, &name_servers::setting("git.example"));
         let changes = CHANGES.iter().chain(PATIENCE.iter().filter(|_| self.has_servers));
         changes.fold(script, |text, (old, new)| text.replace(old, new))
     }
@@ -278,6 +282,7 @@ fn follow(reader: &mut Reader, steps: &Steps) {
             reader.start_docker(number);
         }
     });
+    steps.step("the cluster keeps its DNS", || reader.types());
     let _monitor = steps.step("Prometheus has a read-only context", || reader.monitor());
     steps.step("the application, a backup and a new version", || {
         reader.types();
@@ -297,6 +302,11 @@ fn follow(reader: &mut Reader, steps: &Steps) {
     steps.step("a machine is lost", || {
         reader.site.cluster.remove(home);
         reader.waits();
+        let lookup = format!("dig +short @{} git.example", name_servers::SECONDARY);
+        reader.until(&format!(
+            "{lookup} > records; [ $(wc -l < records) = 2 ] && ! grep {} records",
+            hoster::public(home)
+        ));
         reader.measures(
             r#"count(ALERTS{alertname=~"CoreBox(MachineLost|MemberDown|ServiceDown)"}) > bool 2"#,
             1,

@@ -81,6 +81,8 @@ pub(crate) enum Need {
     Tools,
     /// Clippy and rustfmt in the project's version of Rust.
     Lints,
+    /// Name servers that take updates, and their clients.
+    NameServers,
     /// Linter of the shipped shell scripts.
     Shellcheck,
     /// No cluster of `try` or `up` runs.
@@ -117,6 +119,9 @@ impl Need {
             ],
             Self::Gateway => {
                 &[("slirp4netns", "/usr/bin/slirp4netns"), ("nftables", "/usr/sbin/nft")]
+            }
+            Self::NameServers => {
+                &[("bind9", "/usr/sbin/named"), ("bind9-dnsutils", "/usr/bin/dig")]
             }
             Self::Containers => &[("systemd-container", "/usr/bin/systemd-nspawn")],
             Self::Nodes => &[
