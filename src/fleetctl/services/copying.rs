@@ -33,7 +33,7 @@ pub(crate) struct Copying {
 
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "one of the two paths must be in a container, as in `db:/backup.sql`; write a local one with a colon as `./PATH`"
+    "one of the two paths must be in a container, as in `db:/backup.sql`; write a local one with a colon, or `-`, as `./PATH`"
 )]
 pub(crate) struct BadPaths;
 
@@ -47,9 +47,10 @@ impl Copying {
             (!service.is_empty() && !path.is_empty()).then(|| (service.to_owned(), path.to_owned()))
         };
         let ((service, remote), local, is_upload) = match (remote(source), remote(target)) {
-            (Some(from), None) => (from, target, false),
-            (None, Some(to)) => (to, source, true),
-            (Some(_), Some(_)) | (None, None) => return Err(BadPaths),
+            // For Docker, `-` is a stream.
+            (Some(from), None) if target != "-" => (from, target, false),
+            (None, Some(to)) if source != "-" => (to, source, true),
+            _ => return Err(BadPaths),
         };
         Ok((service, Self { local: local.into(), remote, is_upload }))
     }
@@ -270,8 +271,8 @@ mod tests {
         assert_eq!(parsed("db@2:/a", "./b:c"), Some(("db@2".to_owned(), false)));
         assert_eq!(parsed("/a:b", "db.shop:b"), Some(("db.shop".to_owned(), true)));
         assert_eq!(
-            [parsed("a", "b"), parsed("a:/x", "b:/y"), parsed("db:", ".")],
-            [None, None, None]
+            [parsed("a", "b"), parsed("a:/x", "b:/y"), parsed("db:", "."), parsed("db:/a", "-")],
+            [None, None, None, None]
         );
     }
 

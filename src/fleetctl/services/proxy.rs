@@ -20,8 +20,11 @@ use base::shell::quoted;
 /// Timeout for a connection from the machine to the instance, and for the question about its address.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECTIONS_MAX: usize = 1_000;
-/// Template that prints the addresses of a container. One in the network of its machine has none.
-const ADDRESSES: &str = "{{range .NetworkSettings.Networks}}{{.IPAddress}} {{end}}";
+/// Template that prints the addresses of a container that runs: loopback for one in the network of its machine.
+const ADDRESSES: &str = concat!(
+    r#"{{if .State.Running}}{{if eq .HostConfig.NetworkMode "host"}}127.0.0.1{{end}}"#,
+    "{{range .NetworkSettings.Networks}} {{.IPAddress}}{{end}}{{end}}",
+);
 
 /// `[LOCAL:]PORT`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,33 +56,25 @@ struct Way {
 }
 
 impl Way {
-    /// Asks for the address each time: after a restart, another container may have the last one.
     async fn dial(&self, port: u16) -> io::Result<Box<dyn Io>> {
         let dialing = async {
-            let mut printed = Vec::new();
-            if let Some(container) = &self.container {
-                let line =
-                    format!("sudo docker inspect -f {} {}", quoted(ADDRESSES), quoted(container));
-                let status = self
-                    .machine
-                    .pipe(&line, tokio::io::empty(), (&mut printed, tokio::io::sink()))
-                    .await;
-                if status.map_err(io::Error::other)? != 0 {
-                    return Err(io::Error::other("its container does not run"));
-                }
-            }
-
-            let address = String::from_utf8_lossy(&printed)
-                .split_whitespace()
-                .find_map(|word| word.parse::<IpAddr>().ok());
-            self.machine
-                .connect(&Address::Tcp(SocketAddr::new(
-                    address.unwrap_or(Ipv4Addr::LOCALHOST.into()),
-                    port,
-                )))
-                .await
+            let address = SocketAddr::new(self.address().await?, port);
+            self.machine.connect(&Address::Tcp(address)).await
         };
         timeout(TIMEOUT, dialing).await?
+    }
+
+    /// Asks each time: after a restart, another container may have the last address.
+    async fn address(&self) -> io::Result<IpAddr> {
+        let Some(container) = &self.container else { return Ok(Ipv4Addr::LOCALHOST.into()) };
+        let line = format!("sudo docker inspect -f {} {}", quoted(ADDRESSES), quoted(container));
+        let mut printed = Vec::new();
+        let streams = (&mut printed, tokio::io::sink());
+        self.machine.pipe(&line, tokio::io::empty(), streams).await.map_err(io::Error::other)?;
+
+        let first =
+            String::from_utf8_lossy(&printed).split_whitespace().find_map(|word| word.parse().ok());
+        first.ok_or_else(|| io::Error::other("its container does not run, or has no network"))
     }
 }
 
