@@ -5,6 +5,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
 
 use base::url::Url;
@@ -112,10 +113,11 @@ impl FromStr for Webhook {
             ("json", _) => Style::Json,
             _ => return Err(BadWebhook),
         };
+        let decoded = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
         Ok(Self {
             style,
             url,
-            login: login.map(|(user, password)| (user.to_owned(), password.to_owned())),
+            login: login.map(|(user, password)| (decoded(user), decoded(password))),
         })
     }
 }
@@ -129,14 +131,14 @@ mod tests {
         let parsed = |text: &str| {
             text.parse::<Webhook>().ok().map(|it| (it.style, it.url.to_string(), it.login))
         };
-        let login = Some((String::new(), "tk".to_owned()));
+        let login = Some((String::new(), "t/k".to_owned()));
 
         assert_eq!(
             parsed("https://ntfy.sh/a@b"),
             Some((Style::Ntfy, "https://ntfy.sh/a@b".into(), None))
         );
         assert_eq!(
-            parsed("slack+http://:tk@chat/x"),
+            parsed("slack+http://:t%2Fk@chat/x"),
             Some((Style::Slack, "http://chat/x".into(), login))
         );
         for (text, style) in [
