@@ -1,6 +1,6 @@
 //! Says who reaches the published ports of a service, by the firewalls of its machines.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::session::Session;
 use fleet_api::wire::UnitFile;
@@ -26,39 +26,52 @@ impl Session {
         }
 
         let text = file.canonical();
-        for port in ports {
-            if is_on_loopback(port, &text) {
-                self.output.line(format_args!("  only its own machine reaches {port}"));
-                continue;
-            }
-            for line in
-                firewalls.iter().map(|open| reach(port, open.as_deref())).collect::<BTreeSet<_>>()
-            {
-                self.output.line(line);
-            }
+        let (inner, outer): (Vec<_>, Vec<_>) =
+            ports.into_iter().partition(|port| is_on_loopback(*port, &text));
+        for port in inner {
+            self.output.line(format_args!("  only its own machine reaches {port}"));
+        }
+        for line in firewalls
+            .iter()
+            .flat_map(|open| reach(&outer, open.as_deref()))
+            .collect::<BTreeSet<_>>()
+        {
+            self.output.line(line);
         }
     }
 }
 
-/// Describes a port behind a firewall with these openings, or without one.
-fn reach(port: Opening, open: Option<&[Opening]>) -> String {
+/// Describes ports behind a firewall with these openings, or without one. Those that the same sources reach share a
+/// command, since each list replaces the last one.
+fn reach(ports: &[Opening], open: Option<&[Opening]>) -> Vec<String> {
     let Some(open) = open else {
-        return format!("  everybody reaches {port}; `corebox cluster set firewall=on` closes it");
-    };
-    let fitting = WEB_PORTS.iter().chain(open).filter(|it| it.covers(&port));
-    let Some(sources) =
-        fitting.map(|it| Some(format!(", {}", it.from?))).collect::<Option<String>>()
-    else {
-        return format!("  everybody reaches {port}");
+        let line = |port| {
+            format!("  everybody reaches {port}; `corebox cluster set firewall=on` closes it")
+        };
+        return ports.iter().map(line).collect();
     };
 
-    // The command refuses sources for a port that it opens to everybody.
-    let others = open.iter().copied().filter(|it| !port.covers(it));
-    let wider = listed(&others.chain([port]).collect::<Vec<_>>());
-    format!(
-        "  only the cluster{sources} and its private network reach {port}; \
-         `corebox cluster set firewall='{wider}'` opens it to everybody"
-    )
+    let (mut lines, mut closed) = (Vec::new(), BTreeMap::<String, Vec<_>>::new());
+    for port in ports {
+        let fitting = WEB_PORTS.iter().chain(open).filter(|it| it.covers(port));
+        match fitting.map(|it| Some(format!(", {}", it.from?))).collect() {
+            Some(sources) => closed.entry(sources).or_default().push(*port),
+            None => lines.push(format!("  everybody reaches {port}")),
+        }
+    }
+
+    for (sources, ports) in closed {
+        // The command refuses sources for a port that it opens to everybody.
+        let others = open.iter().filter(|it| !ports.iter().any(|port| port.covers(it)));
+        let wider = listed(&others.chain(&ports).copied().collect::<Vec<_>>());
+        lines.push(format!(
+            "  only the cluster{sources} and its private network reach {}; \
+             `corebox cluster set firewall='{wider}'` opens {} to everybody",
+            listed(&ports),
+            if ports.len() == 1 { "it" } else { "them" }
+        ));
+    }
+    lines
 }
 
 #[cfg(test)]
@@ -68,11 +81,14 @@ mod tests {
     #[test]
     fn command_that_opens_a_port_keeps_the_others() {
         let open = ["25", "5432 from 192.0.2.0/24"].map(|text| text.parse().unwrap());
-        let of = |port| reach(Opening::tcp(port), Some(&open));
+        let of = |port| reach(&[Opening::tcp(port)], Some(&open)).concat();
 
         assert_eq!([of(25), of(443)], ["  everybody reaches 25", "  everybody reaches 443"]);
         assert!(of(5432).starts_with("  only the cluster, 192.0.2.0/24 and"), "{}", of(5432));
         assert!(of(5432).contains("firewall='25,5432'"), "{}", of(5432));
         assert!(of(6379).contains("firewall='25,5432 from 192.0.2.0/24,6379'"), "{}", of(6379));
+
+        let both = reach(&[587, 993].map(Opening::tcp), Some(&[])).concat();
+        assert!(both.contains("firewall='587,993'` opens them"), "{both}");
     }
 }
