@@ -9,7 +9,7 @@ use rpc::balancers::{Frontend, Redirect};
 
 /// Redirects in a row that count as a loop. Browsers give up after twenty.
 const HOPS_MAX: usize = 10;
-const ADDRESSES_FORM: &str = "write `FROM TO`, as in `www.shop.example shop.example` or `shop.example/blog https://blog.example`";
+const ADDRESSES_FORM: &str = "write `FROM TO` without a query, as in `www.shop.example shop.example` or `shop.example/blog https://blog.example`";
 
 /// Splits a value into its two words, and `true` unless a third one makes it temporary.
 fn words(value: &str) -> Option<(&str, &str, bool)> {
@@ -49,9 +49,13 @@ pub(super) fn of_addresses(value: &str) -> Result<Frontend, String> {
             Some(scheme @ ("http" | "https")) => format!("{scheme}://{new_host}"),
             Some(_) => return None,
         };
+        // The root of a host goes to just the path that `TO` has.
+        let is_to_page = path.is_empty() && !new_path.is_empty() && !to.ends_with('/');
+        let (rest, groups) =
+            if is_to_page { (r"(?:/?(\?.*)?|(/.*))", "${3}${4}") } else { ("([/?].*)?", "${3}") };
         let redirect = Redirect {
-            pattern: format!("^(https?)://[^/:]*(:[0-9]+)?{}([/?].*)?$", regex::escape(&path)),
-            replacement: format!("{site}{}${{3}}", new_path.replace('$', "$$")),
+            pattern: format!("^(https?)://[^/:]*(:[0-9]+)?{}{rest}$", regex::escape(&path)),
+            replacement: format!("{site}{}{groups}", new_path.replace('$', "$$")),
             is_permanent,
         };
 
@@ -188,6 +192,8 @@ mod tests {
                 "http://www.a.example:8181/x?y=1",
                 "http://a.example:8181/x?y=1",
             ),
+            ("a.example b.example/x.html", "https://a.example/?y", "https://b.example/x.html?y"),
+            ("a.example b.example/x", "https://a.example/y?z", "https://b.example/x/y?z"),
             ("a.example/old/ a.example/$1", "https://a.example/old/x", "https://a.example/$1/x"),
             (
                 "a.example/old https://b.example:8443",

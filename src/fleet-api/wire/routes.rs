@@ -139,8 +139,9 @@ pub fn cluster_port(text: &str) -> Result<ClusterPort, String> {
         (is_udp || protocol.eq_ignore_ascii_case("tcp")).then_some(own)
     };
 
-    let own = parsed()
-        .ok_or("write one port, as in `25`, `2525:25`, `3478/udp` or `25 proxy-protocol`")?;
+    let own = parsed().ok_or(
+        "write one port, as in `25`, `2525:25`, `3478/udp`, or for TCP `25 proxy-protocol`",
+    )?;
     if SYSTEM_PORTS.contains(&own.number) || LOW_SYSTEM_PORTS.contains(&own.number) {
         return Err(format!("port {} is one of the system", own.number));
     }
@@ -226,9 +227,10 @@ fn check_among_themselves(frontend: &Frontend) -> Result<(), BadOption> {
         }
     }
 
+    let has_own_route = frontend.further.values().any(|route| route.only_redirects);
+    let key = if has_own_route { "Redirect" } else { "RedirectRegex" };
     let endless = redirects::find_loop(frontend, [frontend]);
-    endless
-        .map_or(Ok(()), |endless| Err(BadOption::Route("Redirect".to_owned(), endless.to_string())))
+    endless.map_or(Ok(()), |endless| Err(BadOption::Route(key.to_owned(), endless.to_string())))
 }
 
 #[cfg(test)]

@@ -57,12 +57,13 @@ pub(super) fn add_down_page(
     item: &Item,
 ) -> Result<(), Note> {
     let path = item.path(item.text()?.trim());
-    let page = context.project.text(&path, item)?;
+    let unfit = || item.note("it names one text file of up to 64 KiB that is not empty");
+    let page = context.project.text(&path, item).map_err(|_| unfit())?;
     let page = page.ok_or_else(|| {
         item.note("there is no such file; it names one with HTML, as in `./down.html`")
     })?;
     if page.is_empty() || page.len() > DOWN_PAGE_BYTES_MAX || draft.has(DOWN_PAGE_KEY) {
-        return Err(item.note("it names one file of up to 64 KiB that is not empty"));
+        return Err(unfit());
     }
 
     page.as_bytes()
@@ -76,7 +77,7 @@ pub(super) fn add_cluster_port(draft: &mut Draft, item: &Item) -> Result<(), Not
     let port = cluster_port(text).map_err(|why| item.note(why))?;
     let own = format!("{}{}", port.number, if port.is_udp { "/udp" } else { "" });
     if draft.mappings.insert(own.clone(), format!("{}:{own}", port.number)).is_some() {
-        return Err(item.note("the service has this port already; remove it from `ports`"));
+        return Err(item.note("the service has this port already, here or in `ports`"));
     }
 
     draft.set("ClusterPort", text);

@@ -22,7 +22,7 @@ use base::exit::chain;
 /// Maximum number of servers that a request is sent to.
 const ATTEMPTS_MAX: u8 = 10;
 /// Time for a lost machine to return, if a request has nowhere else to go.
-const PATIENCE: Duration = Duration::from_secs(2);
+const RETURN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Head of a response, and the source of its body.
 pub(super) struct Forwarded {
@@ -91,7 +91,7 @@ impl WayOut<'_> {
     fn gives_up(self, time: Duration, server: &Server) -> bool {
         // An overloaded server fails a probe too, unless the probe asks the kernel.
         (self.has_spare && (self.has_other)())
-            || (time >= PATIENCE && (self.has_spare || server.is_of_service()))
+            || (time >= RETURN_TIMEOUT && (self.has_spare || server.is_of_service()))
     }
 }
 
