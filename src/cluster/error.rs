@@ -53,7 +53,9 @@ pub enum CommandError {
     TemporaryKeys,
     #[error("`dns` is not valid")]
     Dns(#[from] BadSetting),
-    #[error("nothing is changed, because a test record in {zone} has failed")]
+    #[error(
+        "the setting is not changed, because the test with a TXT record at _acme-challenge.{zone} has failed"
+    )]
     Zone { zone: String, source: ProviderError },
     #[error("there is no setting `{0}`")]
     UnknownSetting(String),
@@ -131,7 +133,7 @@ impl Hint for CommandError {
             Self::NotAgreed(refusal) => return refusal.hint(),
             Self::TemporaryKeys => "make lasting keys for this bucket, and unset AWS_SESSION_TOKEN",
             Self::Dns(_) => {
-                "an example is `COREBOX_DNS_KEY=TOKEN corebox cluster set dns=cloudflare:shop.example`"
+                "`corebox cluster set` takes values such as `dns=cloudflare:shop.example` and `dns=rfc2136://ns1.shop.example/shop.example`"
             }
             Self::Zone { source: ProviderError::Unreachable(_), .. } => {
                 "if only the members reach the provider, give `corebox cluster set --no-check`"

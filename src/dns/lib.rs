@@ -6,7 +6,7 @@
 //!                                         ├─▶ proofs ──────────┴─▶ name_servers
 //!                                         └─▶ hook
 //! ```
-//! `keeper` runs these parts, and `setting` reads the owner's words. The seeded model in `tests` checks three invariants:
+//! `keeper` runs these parts, `survey` looks at a host, and `setting` reads the owner's words. The seeded model in `tests` checks three invariants:
 //!
 //! - A host with a route never loses its last address.
 //! - A record that names another machine never changes.
@@ -29,6 +29,7 @@ mod roster;
 mod saved;
 pub mod setting;
 mod sources;
+mod survey;
 #[cfg(test)]
 mod tests;
 

@@ -7,12 +7,14 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
+use crate::goal::Goal;
 use crate::keeper::Term;
 use crate::name_servers::{NameServers, Spread};
 use crate::provider::{self, CHALLENGE, Kind, Place, ProviderError};
 use crate::records::Authority;
 use crate::saved::Saved;
 use crate::sources::{Followed, parsed};
+use crate::survey::Survey;
 use rpc::keys::{Expect, KeysFailure, Write};
 use rpc::wire::dns::{PROOFS, Proof, ProofState, TEXTS, ZONES, Zones};
 use rpc::wire::prefixes::VULCAND;
@@ -92,9 +94,9 @@ pub(crate) async fn run(
                 added_at: None,
                 next_try: now,
             });
-            let is_routed = term.goals().current().await.names.contains(&proof.name);
+            let goal = term.goals().current().await;
             let Some(state) =
-                publisher.advance(proof, is_routed, way).await?.filter(|it| *it != proof.state)
+                publisher.advance(proof, &goal, way).await?.filter(|it| *it != proof.state)
             else {
                 continue;
             };
@@ -116,14 +118,16 @@ impl Publisher<'_> {
     async fn advance(
         &mut self,
         proof: &Proof,
-        is_routed: bool,
+        goal: &Goal,
         way: &mut Progress,
     ) -> Result<Option<ProofState>, KeysFailure> {
         let refused = |why: String| Ok(Some(ProofState::Refused(why)));
         let is_digest = proof.text.len() == TEXT_BYTES
             && proof.text.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_".contains(&it));
-        let Some(Place { zone, .. }) =
-            self.authority.place(&proof.name).filter(|_| is_routed && is_digest)
+        let Some(host @ Place { zone, .. }) = self
+            .authority
+            .place(&proof.name)
+            .filter(|_| goal.names.contains(&proof.name) && is_digest)
         else {
             let is_late = way.seen_at.elapsed() >= ROUTE_TIMEOUT;
             return if is_late {
@@ -144,7 +148,22 @@ impl Publisher<'_> {
             self.saved.set(all).await?;
 
             let Authority { provider, setting, .. } = self.authority;
-            return match provider::set_text(&**provider, place, &text, Some(setting.ttl)).await {
+            let names = &self.authority.own_names(&goal.names);
+            let added = match (Survey { authority: self.authority, names, own: &goal.own })
+                .of(host)
+                .await
+            {
+                // A TXT record below the name would take it away from that wildcard (RFC 4592).
+                Ok((found, verdict))
+                    if found.is_empty()
+                        && let Some(why) = verdict.obstacle(host.name) =>
+                {
+                    return refused(why);
+                }
+                Ok(_) => provider::set_text(&**provider, place, &text, Some(setting.ttl)).await,
+                Err(error) => Err(error),
+            };
+            return match added {
                 Ok(true) => {
                     way.added_at = Some(Instant::now());
                     Ok(Some(ProofState::Waiting("the name servers lack the TXT record".to_owned())))

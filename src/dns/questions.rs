@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use futures_util::{StreamExt as _, stream};
 
 use crate::keeper::Term;
-use crate::plan::{self, KINDS};
+use crate::plan;
 use crate::records::Authority;
 use crate::sources::{Followed, parsed};
+use crate::survey::Survey;
 use rpc::keys::{Expect, KeysFailure, Write};
 use rpc::wire::dns::{Host, QUESTIONS, Question};
 
@@ -30,14 +31,14 @@ pub(crate) async fn run(term: &Term<'_>, authority: &Authority) -> Result<!, Key
 
         let goal = term.goals().current().await;
         let names = authority.own_names(goal.names.iter().chain(&question.hosts));
+        let survey = Survey { authority, names: &names, own: &goal.own };
         let mut looks = Vec::new();
         for place in question.hosts.iter().filter_map(|name| authority.place(name)).take(HOSTS_MAX)
         {
-            let (names, own) = (&names, &goal.own);
             looks.push(async move {
-                let host = match authority.provider.list(place, &KINDS).await {
-                    Ok(found) => Host {
-                        verdict: plan::judge(place, &found, names, own),
+                let host = match survey.of(place).await {
+                    Ok((found, verdict)) => Host {
+                        verdict,
                         is_made: plan::addresses_in(&found).is_empty(),
                         ..Host::default()
                     },

@@ -10,9 +10,10 @@ use tokio::time::{Instant, sleep_until, timeout};
 use crate::goal::{Addresses, Goal};
 use crate::keeper::{Reached, Term};
 use crate::name_servers::{NameServers, Spread};
-use crate::plan::{self, KINDS, Steps};
+use crate::plan::{self, Steps};
 use crate::provider::{Kind, Place, Provider, ProviderError};
 use crate::saved::Saved;
+use crate::survey::Survey;
 use fleet_api::wire::service::is_dns_name;
 use rpc::keys::KeysFailure;
 use rpc::wire::dns::{DnsSetting, Host, RECORDS, Records, Verdict};
@@ -157,6 +158,14 @@ fn with_names(
 ) -> Records {
     let mut records = Records { serial: authority.serial, surplus: 0, ..known.clone() };
     records.hosts.retain(|name, host| {
+        // Findings under an earlier setting may be outdated, and `corebox cluster set` waits for the new ones.
+        if known.serial != authority.serial {
+            host.failure = None;
+            if host.verdict != Verdict::Kept {
+                host.verdict = Verdict::Unknown;
+            }
+        }
+
         host.unrouted_at = (!names.contains(name)).then(|| host.unrouted_at.unwrap_or(now));
         let is_tended = host.verdict == Verdict::Kept && (host.is_made || !has_expired(host, now));
         authority.place(name).is_some() && (names.contains(name) || is_tended)
@@ -245,16 +254,16 @@ impl Worker<'_> {
         let (provider, wanted) = (&*authority.provider, goal.addresses());
         let places: Vec<_> = due.iter().filter_map(|name| authority.place(name)).collect();
         let began = Instant::now();
-        let listings = join_all(places.iter().map(|place| provider.list(*place, &KINDS))).await;
+        let mut records = self.saved.value.clone();
+        let survey = Survey { authority, names, own: &(&goal.own | &records.addresses) };
+        let listings = join_all(places.iter().map(|place| survey.of(*place))).await;
 
         // The store learns that a host is the cluster's before that gets a record.
-        let mut records = self.saved.value.clone();
-        let own = &goal.own | &records.addresses;
         let mut plans = Vec::new();
         for (place, listing) in places.iter().zip(listings) {
             let host = records.hosts.entry(place.name.to_owned()).or_default();
-            plans.push(listing.map(|found| {
-                host.verdict = plan::judge(*place, &found, names, &own);
+            plans.push(listing.map(|(found, verdict)| {
+                host.verdict = verdict;
                 host.is_made = host.verdict == Verdict::Kept
                     && (host.is_made || plan::addresses_in(&found).is_empty());
                 match host.verdict {

@@ -141,9 +141,9 @@ impl Sources<'_> {
             row.doubt("the DNS records are being changed", journal);
         }
 
-        let kept = hosts
-            .values()
-            .filter(|host| matches!(host.verdict, Verdict::Kept | Verdict::Follows(_)));
+        let kept = hosts.values().filter(|host| {
+            host.failure.is_none() && matches!(host.verdict, Verdict::Kept | Verdict::Follows(_))
+        });
         row.remark(format_args!(
             "{} keeps the records of {} of {} hosts",
             setting.provider,
@@ -166,20 +166,19 @@ impl Sources<'_> {
                 .get(host)
                 .is_some_and(|it| matches!(it.verdict, Verdict::Kept | Verdict::Follows(_)))
         };
-        let mut hosts = self
-            .lookups
-            .iter()
-            .filter(|(host, found)| !is_kept(host) && found.iter().any(|it| own.contains(it)))
-            .peekable();
-        let Some(address) =
-            hosts.peek().and_then(|(_, found)| found.iter().find(|it| own.contains(it)))
-        else {
+        let (mut hosts, mut named) = (Vec::new(), BTreeSet::<&IpAddr>::new());
+        for (host, found) in self.lookups.iter().filter(|(host, _)| !is_kept(host)) {
+            let mut stale = found.iter().filter(|it| own.contains(it)).peekable();
+            hosts.extend(stale.peek().map(|_| host.as_str()));
+            named.extend(stale);
+        }
+        if hosts.is_empty() {
             return;
-        };
+        }
 
-        let hosts: Vec<_> = hosts.map(|(host, _)| host.as_str()).collect();
+        let addresses = named.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and ");
         let text = format!(
-            "DNS still names {} as {address} for {}, so some visitors fail; remove that record, or let the cluster keep \
+            "DNS still names {} as {addresses} for {}, so some visitors fail; remove those records, or let the cluster keep \
              them by the setting `dns`",
             self.names.of(id),
             listed(&hosts)
@@ -207,8 +206,10 @@ mod tests {
                 all.iter().map(|(path, value)| ((*path).to_owned(), value.to_string())).collect();
             Values { by_path, ..Values::default() }
         };
-        let report =
-            (&*format!("{REPORTS}/{LOST}"), json!({"state": {"public_addresses": ["192.0.2.2"]}}));
+        let report = (
+            &*format!("{REPORTS}/{LOST}"),
+            json!({"state": {"public_addresses": ["192.0.2.2", "::2"]}}),
+        );
 
         let names = &Names::new(&[], vec![fact(Attendance::Lost)]);
         row(&Sources {
@@ -224,13 +225,18 @@ mod tests {
     #[test]
     fn record_of_a_lost_machine_is_named_without_any_setting() {
         let lookups = |last: u8| {
-            [("a.example".to_owned(), vec![[192, 0, 2, 1].into(), [192, 0, 2, last].into()])].into()
+            let found = vec![
+                [192, 0, 2, 1].into(),
+                format!("::{last}").parse().unwrap(),
+                [192, 0, 2, last].into(),
+            ];
+            [("a.example".to_owned(), found)].into()
         };
 
         assert_eq!(with(false, &[], &lookups(3)), None);
         let row = with(false, &[], &lookups(2)).unwrap();
         assert!(
-            row.texts()[0].starts_with("DNS still names node2 as 192.0.2.2 for a.example"),
+            row.texts()[0].starts_with("DNS still names node2 as 192.0.2.2 and ::2 for a.example"),
             "{row:?}"
         );
         assert_eq!(row.problems[0].lost_machine.as_deref(), Some(LOST));

@@ -162,12 +162,15 @@ pub(crate) fn losses(
         );
     }
 
-    let [had, has] = [before, after].map(|all| all.dns().unwrap_or_default().zones.names);
-    if let Some(zone) = had.difference(&has).next() {
-        losses.push(format!(
-            "the DNS records in {zone} stay as they are when a machine fails, and its wildcard certificates are not renewed"
-        ));
-    }
+    let [had, has] = [before, after].map(|all| all.dns().unwrap_or_default().zones);
+    let zones = had.names.difference(&has.names).map(|zone| {
+        format!("the DNS records in {zone} stay as they are when a machine fails, and its wildcard certificates are not renewed")
+    });
+    let wildcards =
+        had.wildcards.difference(&has.wildcards).filter(|name| has.around(name).is_some());
+    losses.extend(zones.chain(wildcards.map(|name| {
+        format!("without a route of its own, {name} loses its records and its certificate")
+    })));
 
     let usual =
         configured.get(BACKUP_KEEP.name).and_then(|text| text.parse().ok()).unwrap_or(BACKUPS_KEPT);

@@ -99,9 +99,11 @@ pub(crate) async fn await_records(
         .iter()
         .filter(|(_, host)| host.verdict == Verdict::Kept && host.failure.is_none());
     let kept: Vec<_> = kept.map(|(name, _)| name.clone()).collect();
-    let hosts =
-        if kept.is_empty() { "each host of a route".to_owned() } else { super::some_of(&kept) };
-    output.line(format_args!("The records of {hosts} name {}", addresses.join(", ")));
+    if !kept.is_empty() || records.hosts.is_empty() {
+        let hosts =
+            if kept.is_empty() { "each host of a route".to_owned() } else { super::some_of(&kept) };
+        output.line(format_args!("The records of {hosts} name {}", addresses.join(", ")));
+    }
     for obstacle in records.hosts.iter().filter_map(|(name, host)| host.verdict.obstacle(name)) {
         output.complain(format_args!("warning: {obstacle}"));
     }

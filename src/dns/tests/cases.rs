@@ -123,6 +123,31 @@ async fn question_names_obstacles_and_changes_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn host_that_another_record_leads_elsewhere_is_left_alone() {
+    let cluster = Cluster::running().await;
+    let hosts = ["a.b.shop.example", "alias.shop.example", "old.shop.example"];
+    cluster.write("*.shop.example", Kind::A, &["192.0.2.50"]);
+    cluster.write(hosts[1], Kind::Cname, &[hosts[2]]);
+    cluster.write(hosts[2], Kind::A, &["192.0.2.9"]);
+    let changes = cluster.zone.lock().changes.len();
+
+    for host in hosts {
+        cluster.route(host, host).await;
+    }
+    cluster
+        .set("/vulcand/acme/proofs/a", Some(json!({"name": hosts[0], "text": "a".repeat(43)})))
+        .await;
+    pass(20).await;
+    let known = cluster.read::<Records>(RECORDS).await.hosts;
+    assert!(hosts.iter().all(|host| known[*host].verdict.obstacle(host).is_some()), "{known:?}");
+    assert_eq!(cluster.zone.lock().changes.len(), changes);
+
+    cluster.write(hosts[0], Kind::A, &["198.51.1.1"]);
+    pass(40).await;
+    assert_eq!(cluster.named(hosts[0]), [1, 2, 3, 4, 5]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn proof_is_published_only_for_a_route_and_removed_again() {
     let cluster = Cluster::running().await;
     let text = "a".repeat(43);

@@ -15,10 +15,13 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::DropGuard;
 
+use crate::hook::Hook;
+use crate::keeper::{Duties, Keeper};
 use crate::probe::{Hearing, Prober, ROUND};
 use crate::provider::memory::{MemoryProvider, Zone};
 use crate::provider::{Kind, Record};
-use crate::{Authority, Duties, Hook, Keeper, setting};
+use crate::records::Authority;
+use crate::setting;
 use base::clock::{Timestamp, TokioClock};
 use base::net::MemoryNet;
 use base::tasks::Tasks;
@@ -259,7 +262,7 @@ impl Cluster {
             .collect()
     }
 
-    /// Returns the machines that the records of a host name; 0 is one of somebody else.
+    /// Returns the machines in the records of a host; 0 is one of somebody else.
     fn named(&self, host: &str) -> Vec<u8> {
         let number = |value: String| {
             (1..=MACHINES).find(|it| self.address(*it).to_string() == value).unwrap_or(0)

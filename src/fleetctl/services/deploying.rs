@@ -63,7 +63,7 @@ impl Session {
         let file = self.with_guards(&name, (stored.as_ref(), file)).await;
         let file = file.map_err(|error| self.failed("Error deploying", &error))?;
         let replacement = [(name.as_str(), stored.as_ref(), &file)];
-        self.show_records(&replacement, Shown::New).await;
+        let new_hosts = self.show_records(&replacement, Shown::New).await;
         self.check_routes(&replacement, consent).await?;
 
         let answer = self.client.deploy(&name, &Deploy { hold, ..Deploy::of(&file) }).await;
@@ -87,6 +87,9 @@ impl Session {
         }
         self.follow_rollout(service, wait_limit).await?;
         self.show_reach(&name, &file).await;
+        if wait_limit != WaitLimit::None && hold.is_none() {
+            self.await_records(&new_hosts).await;
+        }
         Ok(())
     }
 

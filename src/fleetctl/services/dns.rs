@@ -1,16 +1,20 @@
 //! Tells a deploy and a drain of the DNS records that the cluster keeps.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use crate::services::guarding::Replacement;
 use crate::session::{CommandResult, Session};
 use base::route::options::is_public;
+use base::wait;
 use rpc::dns::{self, StillListed};
 use rpc::document;
 use rpc::keys::{Keys, KeysFailure};
 use rpc::wire::dns::{Host, RECORDS, ROSTER, Records, Roster, Verdict, Zones};
 use rpc::wire::settings::{SETTINGS, Settings};
 use stacks::state::options_of;
+
+const RECORDS_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Hosts whose records a deploy names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,7 +79,7 @@ impl Outlook {
                 Err(format!("the DNS records of {name} cannot be changed now: {why}"))
             }
             _ if let Some(obstacle) = verdict.obstacle(name) => Err(format!(
-                "{obstacle}\nhint: remove them at the provider, and the cluster makes its own"
+                "{obstacle}\nhint: at the provider, give the host only an address of this cluster, which then takes it over"
             )),
             Verdict::Follows(other) => Ok(format!("DNS: {name} follows {other}")),
             Verdict::Kept if known.contains_key(name) => {
@@ -95,8 +99,13 @@ impl Outlook {
 }
 
 impl Session {
-    /// Names the records of some services' hosts, and all that is in their way. No record changes by that.
-    pub(crate) async fn show_records(&mut self, all: &[Replacement<'_>], shown: Shown) {
+    /// Names the records of some services' hosts, and all that is in their way. No record changes by that. Returns
+    /// the hosts that are about to get records.
+    pub(crate) async fn show_records(
+        &mut self,
+        all: &[Replacement<'_>],
+        shown: Shown,
+    ) -> Vec<String> {
         let mut hosts = BTreeSet::new();
         for (unit, old, new) in all {
             let known = old
@@ -104,20 +113,41 @@ impl Session {
                 .map_or_default(|old| options_of(unit, old).frontend.names());
             hosts.extend(&options_of(unit, new).frontend.names() - &known);
         }
-        let Some(vault) = self.vault.clone().filter(|_| !hosts.is_empty()) else { return };
-
-        let lines = match Outlook::read(&*vault.keys, &hosts).await {
-            Ok(outlook) => outlook
-                .iter()
-                .flat_map(|it| hosts.iter().filter_map(|host| it.describe(host)))
-                .collect(),
-            Err(why) => vec![Err(format!("the DNS records are not known: {why}"))],
+        let Some(vault) = self.vault.clone().filter(|_| !hosts.is_empty()) else {
+            return Vec::new();
         };
-        for line in lines {
+
+        let outlook = Outlook::read(&*vault.keys, &hosts).await.unwrap_or_else(|why| {
+            self.output.complain(format_args!("WARNING: the DNS records are not known: {why}"));
+            None
+        });
+        let Some(outlook) = outlook else { return Vec::new() };
+        for line in hosts.iter().filter_map(|host| outlook.describe(host)) {
             match line {
                 Ok(line) => self.output.line(line),
                 Err(warning) => self.output.complain(format_args!("WARNING: {warning}")),
             }
+        }
+        let coming = outlook.foreseen.into_iter().filter(|(_, host)| host.verdict == Verdict::Kept);
+        coming.map(|(name, _)| name).collect()
+    }
+
+    /// Waits until the provider has the records of new hosts. A resolver that is asked before remembers their absence.
+    pub(crate) async fn await_records(&mut self, hosts: &[String]) {
+        let Some(vault) = self.vault.clone().filter(|_| !hosts.is_empty()) else { return };
+        let are_made = |found: &Option<Records>| {
+            found.as_ref().is_some_and(|all| {
+                let is_seen =
+                    |name| all.hosts.get(name).is_some_and(|it| it.verdict != Verdict::Unknown);
+                all.is_settled && hosts.iter().all(is_seen)
+            })
+        };
+
+        let look = || document::parsed(&*vault.keys, RECORDS);
+        if !wait::until(RECORDS_TIMEOUT, look, are_made).await.is_ok_and(|found| are_made(&found)) {
+            self.output.complain(
+                "WARNING: the DNS records are not made yet\nhint: `corebox status` tells more",
+            );
         }
     }
 

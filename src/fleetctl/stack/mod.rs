@@ -140,13 +140,17 @@ impl Session {
             return Ok(());
         }
 
-        self.show_records(&all, Shown::New).await;
+        let new_hosts = self.show_records(&all, Shown::New).await;
         self.get_consent(&facts, &differences, deploy.consent).await?;
         let tried = facts.try_out(&cluster, self).await;
         self.told(tried)?;
         self.safeguard(&facts, deploy.backs_up).await?;
         self.told(end.store(&cluster, &facts).await)?;
-        self.release(&facts, deploy.wait_limit).await
+        self.release(&facts, deploy.wait_limit).await?;
+        if deploy.wait_limit != WaitLimit::None {
+            self.await_records(&new_hosts).await;
+        }
+        Ok(())
     }
 
     /// Commits a release that has passed all checks, and watches it.

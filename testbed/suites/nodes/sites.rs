@@ -244,7 +244,7 @@ fn soak_sites_get_wildcards_and_ports_from_their_file() {
         let setting = name_servers::setting(&zones);
         owner.is_refused(
             &setting.replace(&format!("cat {KEY_FILE}"), "/usr/sbin/tsig-keygen cluster"),
-            "nothing is changed",
+            "the setting is not changed",
         );
         owner.is_refused(&name_servers::setting("other.example"), "other.example");
         owner.is_refused(
