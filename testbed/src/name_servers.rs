@@ -13,7 +13,7 @@ use crate::process::{Lifetime, Program, RunningProgram};
 pub const PRIMARY: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 53);
 /// The CA and the visitors ask this one.
 pub const SECONDARY: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 54);
-/// Zone of which the secondary gets no notice. It asks for changes every [`LAG_SECONDS`].
+/// Zone of which the secondary gets no notice. It asks for changes from time to time.
 pub const LAGGING: &str = "late.example";
 const LAG_SECONDS: u32 = 15;
 const ZONES: [&str; 3] = ["shop.example", "git.example", LAGGING];
