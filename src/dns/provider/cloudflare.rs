@@ -1,14 +1,11 @@
 //! Cloudflare's API v4, which has one object for each record.
 
-use std::collections::BTreeMap;
-
 use http::Method;
-use parking_lot::Mutex;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
-use crate::provider::rest::{Api, escaped, whole};
+use crate::provider::rest::{Api, KnownZones, escaped, whole};
 use crate::provider::{Call, Edit, Kind, Place, Provider, ProviderError, Record};
 
 const ZONES: &str = "/client/v4/zones";
@@ -17,7 +14,7 @@ const PAGE_SIZE: usize = 500;
 #[derive(Debug)]
 pub(crate) struct Cloudflare {
     api: Api,
-    zones: Mutex<BTreeMap<String, Zone>>,
+    zones: KnownZones<Zone>,
 }
 
 #[derive(Deserialize)]
@@ -46,20 +43,17 @@ struct Listed {
 }
 
 impl Cloudflare {
-    pub(crate) fn new(api: Api) -> Self {
-        Self { api, zones: Mutex::default() }
+    pub(crate) const fn new(api: Api) -> Self {
+        Self { api, zones: KnownZones::new() }
     }
 
     async fn zone(&self, name: &str) -> Result<Zone, ProviderError> {
-        if let Some(known) = self.zones.lock().get(name) {
-            return Ok(known.clone());
-        }
-
-        let all: Listing<Zone> = self.api.get(name, format!("{ZONES}?name={name}")).await?;
-        let found = all.result.into_iter().find(|zone| zone.name == name);
-        let found = found.ok_or_else(|| ProviderError::NoZone(name.to_owned()))?;
-        self.zones.lock().insert(name.to_owned(), found.clone());
-        Ok(found)
+        let lookup = async {
+            let all: Listing<Zone> = self.api.get(name, format!("{ZONES}?name={name}")).await?;
+            let found = all.result.into_iter().find(|zone| zone.name == name);
+            found.ok_or_else(|| ProviderError::NoZone(name.to_owned()))
+        };
+        self.zones.get(name, lookup).await
     }
 
     async fn records_of(&self, zone: &str) -> Result<String, ProviderError> {
@@ -76,8 +70,7 @@ impl Provider for Cloudflare {
                 escaped(name)
             );
             let all = self.api.get::<Listing<Listed>>(zone, target).await;
-            // A zone that was made anew has another id.
-            let all = all.inspect_err(|_| drop(self.zones.lock().remove(zone)))?;
+            let all = all.inspect_err(|_| self.zones.forget(zone))?;
 
             let record = |Listed { id, r#type, content, ttl, proxied, .. }| Record {
                 handle: id,

@@ -1,8 +1,10 @@
 //! Calls of a provider's web API.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use http::{Method, StatusCode, header};
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -57,6 +59,36 @@ impl Api {
             request = request.with_body("application/json", body.to_string());
         }
         parsed(&self.call(request).await?)
+    }
+}
+
+/// Zones by name, for a provider whose calls name them by an id.
+#[derive(Debug)]
+pub(super) struct KnownZones<T>(Mutex<BTreeMap<String, T>>);
+
+impl<T: Clone> KnownZones<T> {
+    pub(super) const fn new() -> Self {
+        Self(Mutex::new(BTreeMap::new()))
+    }
+
+    /// Returns a zone, and looks it up the first time.
+    pub(super) async fn get(
+        &self,
+        name: &str,
+        lookup: impl Future<Output = Result<T, ProviderError>>,
+    ) -> Result<T, ProviderError> {
+        if let Some(known) = self.0.lock().get(name) {
+            return Ok(known.clone());
+        }
+
+        let found = lookup.await?;
+        self.0.lock().insert(name.to_owned(), found.clone());
+        Ok(found)
+    }
+
+    /// Forgets a zone after a failure, since one that was made anew has another id.
+    pub(super) fn forget(&self, name: &str) {
+        self.0.lock().remove(name);
     }
 }
 

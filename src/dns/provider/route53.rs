@@ -1,15 +1,13 @@
 //! Amazon's Route 53, which replaces a whole set of records if it is still as it was.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use http::{HeaderName, Method, header};
-use parking_lot::Mutex;
 use quick_xml::escape::escape;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
-use crate::provider::rest::{self, Api, escaped};
+use crate::provider::rest::{self, Api, KnownZones, escaped};
 use crate::provider::signature::Signer;
 use crate::provider::{Call, Edit, Kind, Place, Provider, ProviderError, Record};
 use base::clock::{Clock as _, SystemClock};
@@ -25,8 +23,8 @@ const THROTTLE_PAUSE: Duration = Duration::from_secs(2);
 pub(crate) struct Route53 {
     api: Api,
     signer: Signer,
-    /// Paths of the hosted zones, by name.
-    zones: Mutex<BTreeMap<String, String>>,
+    /// Paths of the hosted zones' sets.
+    zones: KnownZones<String>,
 }
 
 /// Element that only holds a list.
@@ -107,7 +105,7 @@ impl Route53 {
     pub(crate) fn new(api: Api, key: &str) -> Option<Self> {
         let (id, secret) = key.split_once(':').filter(|(id, _)| !id.starts_with("ASIA"))?;
         let signer = Signer { id: id.to_owned(), secret: secret.to_owned(), service: "route53" };
-        Some(Self { api, signer, zones: Mutex::default() })
+        Some(Self { api, signer, zones: KnownZones::new() })
     }
 
     async fn call<T: DeserializeOwned>(&self, mut request: Request) -> Result<T, ProviderError> {
@@ -134,12 +132,12 @@ impl Route53 {
         })
     }
 
-    /// Returns the path of a zone's sets. A public zone comes before a private one of the same name.
-    async fn sets_of(&self, name: &str) -> Result<String, ProviderError> {
-        if let Some(known) = self.zones.lock().get(name) {
-            return Ok(known.clone());
-        }
+    async fn sets_of(&self, zone: &str) -> Result<String, ProviderError> {
+        self.zones.get(zone, self.look_up(zone)).await
+    }
 
+    /// Returns the path of a zone's sets. A public zone comes before a private one of the same name.
+    async fn look_up(&self, name: &str) -> Result<String, ProviderError> {
         let all: Zones =
             self.call(Request::get(format!("{VERSION}/hostedzonesbyname?dnsname={name}"))).await?;
         let mut own = all.hosted_zones.items;
@@ -160,9 +158,7 @@ impl Route53 {
                 )));
             }
         };
-        let path = format!("{VERSION}/hostedzone/{}/rrset", escaped(id));
-        self.zones.lock().insert(name.to_owned(), path.clone());
-        Ok(path)
+        Ok(format!("{VERSION}/hostedzone/{}/rrset", escaped(id)))
     }
 }
 
@@ -192,8 +188,7 @@ impl Provider for Route53 {
                 escaped(name)
             );
             let all = self.call::<Sets>(Request::get(target)).await;
-            // A zone that was made anew has another id.
-            let all = all.inspect_err(|_| drop(self.zones.lock().remove(zone)))?;
+            let all = all.inspect_err(|_| self.zones.forget(zone))?;
 
             let is_own = |set: &Set| set.name.replace("\\052", "*").trim_end_matches('.') == name;
             Ok(all
