@@ -1,7 +1,7 @@
 //! Units with `[X-Service]`: rolling updates, health checks and service discovery.
 //!
 //! ```text
-//!   API:           releases ─▶ registry ─▶ deployed
+//!   API:           claims, releases ─▶ registry ─▶ deployed
 //!   leader:        deployed ─▶ survey ─▶ batches, placing ─▶ rollout, global_rollout, runs ─▶ orders
 //!   each machine:  containers ─▶ checks, life ─▶ monitor, health ─▶ directory ─▶ dns, steady, losses ─▶ forwarding
 //! ```
@@ -9,6 +9,7 @@
 
 mod batches;
 pub mod checks;
+mod claims;
 pub mod containers;
 pub mod deployed;
 pub mod directory;

@@ -8,6 +8,7 @@ use crate::daemon::engine::orders::Order;
 use crate::daemon::job::Unit;
 use crate::daemon::placements::{Placements, RejectReason};
 use crate::daemon::services::Service;
+use crate::daemon::services::claims;
 use crate::daemon::services::placing::group;
 pub use crate::daemon::services::refusal::Refusal;
 use crate::daemon::services::survey::{self, Member};
@@ -16,8 +17,7 @@ use fleet_api::wire::isolation::docker_network;
 use fleet_api::wire::service::INSTANCES_MAX;
 use fleet_api::wire::service_api::{Condition, ServiceChange};
 use fleet_api::wire::service_record::{Hold, ServiceRecord};
-use fleet_api::wire::{JobState, ServiceOptions, UnitName, redirects};
-use rpc::balancers::Frontend;
+use fleet_api::wire::{JobState, ServiceOptions, UnitName};
 
 /// New record of a service, and the texts that it needs.
 #[derive(Debug)]
@@ -159,8 +159,8 @@ fn check_successor(
     (unit, service): (&Unit, Option<&Service>),
     intent: &Intent<'_>,
 ) -> Result<(), Refusal> {
-    check_route(cluster, (unit, service), intent.replaced)?;
-    check_cluster_ports(cluster, (unit, service), intent.replaced)?;
+    claims::check_route(cluster, (unit, service), intent.replaced)?;
+    claims::check_cluster_ports(cluster, (unit, service), intent.replaced)?;
     if let Some(shared) = intent.shared
         && let Some((name, stack)) = sharing::other_writer(cluster, unit, shared)
     {
@@ -409,88 +409,6 @@ fn return_to(
     check_rollout(cluster, unit, record)
 }
 
-/// Refuses the route of another service, unless the running version has it already, and redirects that loop.
-fn check_route(
-    cluster: &Cluster,
-    (unit, own): (&Unit, Option<&Service>),
-    replaced: &[String],
-) -> Result<(), Refusal> {
-    let Some(options) = unit.service.as_deref() else { return Ok(()) };
-    let new = &options.frontend;
-    let old = own.and_then(Service::stable).and_then(|stable| stable.service.as_deref());
-    let others = || {
-        rivals(cluster, unit, replaced)
-            .flat_map(|other| versions(other).map(|it| (&other.name, it)))
-    };
-
-    for (name, other) in others().filter(|_| options.is_routed()) {
-        let is_new = |rival: &Frontend| {
-            old.is_none_or(|old| old.frontend.routes().all(|(_, own)| !own.is_rival_of(rival)))
-        };
-        let is_taken = |(_, rival): (_, &Frontend)| {
-            new.routes().any(|(_, own)| own.is_rival_of(rival)) && is_new(rival)
-        };
-        if other.frontend.routes().any(is_taken) {
-            return Err(Refusal::RouteTaken(name.clone()));
-        }
-    }
-    let all = others().map(|(_, other)| &other.frontend).chain([new]);
-    redirects::find_loop(new, all).map_or(Ok(()), |endless| Err(Refusal::Loop(endless)))
-}
-
-/// Refuses a port that the balancers have on every machine, and such a port that anything else has on one.
-fn check_cluster_ports(
-    cluster: &Cluster,
-    (unit, own): (&Unit, Option<&Service>),
-    replaced: &[String],
-) -> Result<(), Refusal> {
-    let Some(new) = unit.service.as_deref() else { return Ok(()) };
-    let (everywhere, local): (BTreeSet<_>, BTreeSet<_>) =
-        (new.cluster_ports().collect(), new.machine_ports().collect());
-
-    // The balancers keep those of the running version until this one is healthy.
-    let mut of_balancers =
-        own.into_iter().flat_map(versions).chain([new]).flat_map(ServiceOptions::cluster_ports);
-    if let Some(port) = of_balancers.find(|port| local.contains(port)) {
-        return Err(Refusal::PortTwice(port));
-    }
-    if everywhere.is_empty() && local.is_empty() {
-        return Ok(());
-    }
-
-    let taken = rivals(cluster, unit, replaced).find_map(|other| {
-        let port = versions(other).find_map(|theirs| {
-            let of_balancers = theirs
-                .cluster_ports()
-                .find(|port| everywhere.contains(port) || local.contains(port));
-            of_balancers.or_else(|| theirs.machine_ports().find(|port| everywhere.contains(port)))
-        });
-        Some(Refusal::PortTaken(port?, other.name.clone()))
-    });
-    taken.map_or(Ok(()), Err)
-}
-
-/// Returns the options of the running version of a service, and of the one that is being deployed.
-fn versions(service: &Service) -> impl Iterator<Item = &ServiceOptions> {
-    [service.stable(), service.next()]
-        .into_iter()
-        .flatten()
-        .filter_map(|version| version.service.as_deref())
-}
-
-/// Returns the services whose names and routes a unit may not have.
-fn rivals<'a>(
-    cluster: &'a Cluster,
-    unit: &Unit,
-    replaced: &[String],
-) -> impl Iterator<Item = &'a Service> {
-    let is_replaced = |name: &UnitName| replaced.iter().any(|own| own == name.as_str());
-    cluster
-        .services()
-        .all()
-        .filter(move |other| other.name != unit.name && !is_replaced(&other.name))
-}
-
 /// Refuses a file that cannot be deployed.
 fn check_file(cluster: &Cluster, unit: &Unit, replaced: &[String]) -> Result<(), Refusal> {
     let name = &unit.name;
@@ -502,15 +420,7 @@ fn check_file(cluster: &Cluster, unit: &Unit, replaced: &[String]) -> Result<(),
     if let Some(peer) = unit.requirements.peers.iter().find(|peer| peer.contains("@.")) {
         return Err(Refusal::Companion { name: name.clone(), peer: peer.clone() });
     }
-    let taken = rivals(cluster, unit, replaced).find_map(|other| {
-        let own = other.name.prefix();
-        let is_wanted = |name: &&str| {
-            name.eq_ignore_ascii_case(prefix) || options.names.contains(&name.to_lowercase())
-        };
-        let name = other.names().chain([own]).find(is_wanted)?;
-        Some(Refusal::NameTaken(name.to_owned(), other.name.clone()))
-    });
-    taken.map_or(Ok(()), Err)
+    claims::check_names(cluster, (unit, options), replaced)
 }
 
 /// Refuses a service with a deploy under way.
