@@ -10,6 +10,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::keys::{Delete, Expect, Keys, KeysFailure, Read, Write, leaves};
+use crate::wire::firewall::MachinePort;
 use crate::wire::keys_v2::Code;
 use base::route::{Route, Rule};
 
@@ -113,6 +114,18 @@ pub struct ClusterPort {
     pub target: u16,
     /// `true` if a connection begins with the client's address, in version 1 of the PROXY protocol.
     pub names_client: bool,
+}
+
+impl ClusterPort {
+    /// Returns the port of the balancers.
+    pub const fn outer(&self) -> MachinePort {
+        MachinePort { number: self.number, is_udp: self.is_udp }
+    }
+
+    /// Returns the port of the instances.
+    pub const fn inner(&self) -> MachinePort {
+        MachinePort { number: self.target, is_udp: self.is_udp }
+    }
 }
 
 /// Need of a route for HTTPS.

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use crate::changes::{change, list};
-use fleet_api::wire::service::MachinePort;
 use rpc::balancers::Frontend;
 
 fn named<'a>(all: &'a Frontend, name: &str) -> Option<&'a Frontend> {
@@ -15,7 +14,8 @@ fn serving(all: &Frontend) -> impl Iterator<Item = (&str, &Frontend)> {
 }
 
 pub(crate) fn changes(old: &Frontend, new: &Frontend) -> Vec<String> {
-    let (none, mut lines) = (Frontend::default(), Vec::new());
+    let none = Frontend::default();
+    let mut lines = Vec::new();
     let names: BTreeSet<_> = serving(old).chain(serving(new)).map(|(name, _)| name).collect();
     for name in names {
         let [old, new] = [old, new].map(|all| named(all, name).unwrap_or(&none));
@@ -39,13 +39,7 @@ pub(crate) fn changes(old: &Frontend, new: &Frontend) -> Vec<String> {
     let redirected = |all: &Frontend| {
         list(all.routes().filter(|(_, it)| it.only_redirects).map(|(_, it)| &it.route))
     };
-    let ports = |all: &Frontend| {
-        list(
-            all.cluster_ports
-                .iter()
-                .map(|it| MachinePort { number: it.number, is_udp: it.is_udp }.to_string()),
-        )
-    };
+    let ports = |all: &Frontend| list(all.cluster_ports.iter().map(|it| it.outer().to_string()));
     lines.extend([
         change("redirects of", &redirected(old), &redirected(new)),
         change("ports on every machine", &ports(old), &ports(new)),

@@ -60,9 +60,7 @@ fn is_fenced(file: &UnitFile) -> bool {
 pub(crate) fn has_route_of(new: &compose::Service, old: &Member) -> bool {
     let [new, old] = [(&new.unit, &new.file), (&old.name, &old.file)]
         .map(|(unit, file)| options_of(unit.as_str(), file).frontend);
-    let has_port = |own: &ClusterPort| {
-        old.cluster_ports.iter().any(|it| (it.number, it.is_udp) == (own.number, own.is_udp))
-    };
+    let has_port = |own: &ClusterPort| old.cluster_ports.iter().any(|it| it.outer() == own.outer());
     new.clashes(&old) || new.cluster_ports.iter().any(has_port)
 }
 

@@ -158,12 +158,12 @@ impl Services {
             };
             let mut ports = BTreeMap::<_, (ClusterPort, BTreeSet<_>)>::new();
             for port in self.stable(service).iter().flat_map(|own| &own.cluster_ports) {
-                ports.insert((port.number, port.is_udp), (*port, BTreeSet::new()));
+                ports.insert(port.outer(), (*port, BTreeSet::new()));
             }
             for (host, instance) in hosts(service) {
                 for port in &instance.frontend.cluster_ports {
                     ports
-                        .entry((port.number, port.is_udp))
+                        .entry(port.outer())
                         .or_insert((*port, BTreeSet::new()))
                         .1
                         .insert((host, *port));

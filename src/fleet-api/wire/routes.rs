@@ -172,7 +172,7 @@ pub(super) fn finish(frontend: &mut Frontend, file: &UnitFile) -> Result<(), Bad
     }
 
     let ports = &frontend.cluster_ports;
-    let taken: BTreeSet<_> = ports.iter().map(|port| (port.number, port.is_udp)).collect();
+    let taken: BTreeSet<_> = ports.iter().map(ClusterPort::outer).collect();
     if taken.len() < ports.len() {
         return bad("ClusterPort", "it has a port twice");
     }
@@ -250,7 +250,8 @@ mod tests {
              Route.admin=Host(`admin.a.example`)\nPort.admin=81\nMaxBodySize.admin=1M\nDownPage=w6\nDownPage=k=",
         );
         let options = options.unwrap();
-        let (main, admin) = (&options.frontend, &options.frontend.further["admin"]);
+        let main = &options.frontend;
+        let admin = &options.frontend.further["admin"];
 
         assert_eq!([main.timeout_ms, main.body_bytes_max], [Some(300_000), None]);
         assert_eq!([admin.timeout_ms, admin.body_bytes_max], [None, Some(1 << 20)]);

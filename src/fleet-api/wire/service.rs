@@ -3,8 +3,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
 use crate::wire::data;
 use crate::wire::isolation::{
     self, DOCKER_NETWORK, Membership, NETWORKS_MAX, PORTS_MAX, STRANGER_KEY,
@@ -19,8 +17,8 @@ use crate::wire::stack::{STACK_KEY, STOP_FIRST_KEY};
 use crate::wire::unit_file::UnitFile;
 use base::go_duration;
 use base::url::Url;
-use rpc::balancers::Frontend;
-use rpc::wire::firewall::Opening;
+use rpc::balancers::{ClusterPort, Frontend};
+pub use rpc::wire::firewall::MachinePort;
 
 pub const SECTION: &str = "X-Service";
 
@@ -62,31 +60,6 @@ pub enum Check {
     Tcp(u16),
     /// A command line of the shell exits with 0.
     Exec(String),
-}
-
-/// Port of a machine.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct MachinePort {
-    pub number: u16,
-    pub is_udp: bool,
-}
-
-impl MachinePort {
-    pub const fn tcp(number: u16) -> Self {
-        Self { number, is_udp: false }
-    }
-}
-
-impl From<MachinePort> for Opening {
-    fn from(MachinePort { number, is_udp }: MachinePort) -> Self {
-        Self { is_udp, ..Self::tcp(number) }
-    }
-}
-
-impl std::fmt::Display for MachinePort {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}{}", self.number, if self.is_udp { "/udp" } else { "" })
-    }
 }
 
 /// Meaning of a service's exit with 0.
@@ -386,17 +359,12 @@ impl ServiceOptions {
     pub fn balanced_ports(&self) -> BTreeSet<MachinePort> {
         let routed = self.routed_ports().into_iter().map(MachinePort::tcp);
         let relayed = self.frontend.cluster_ports.iter();
-        routed
-            .chain(relayed.map(|port| MachinePort { number: port.target, is_udp: port.is_udp }))
-            .collect()
+        routed.chain(relayed.map(ClusterPort::inner)).collect()
     }
 
     /// Returns the ports that it has on every machine.
     pub fn cluster_ports(&self) -> impl Iterator<Item = MachinePort> {
-        self.frontend
-            .cluster_ports
-            .iter()
-            .map(|port| MachinePort { number: port.number, is_udp: port.is_udp })
+        self.frontend.cluster_ports.iter().map(ClusterPort::outer)
     }
 
     /// Returns `true` if only daemons with [`Features::runs`](crate::wire::registry::Features::runs) accept it.

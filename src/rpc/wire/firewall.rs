@@ -163,6 +163,31 @@ pub struct FirewallSetting {
     pub trial: Option<Vec<Opening>>,
 }
 
+/// Port of a machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct MachinePort {
+    pub number: u16,
+    pub is_udp: bool,
+}
+
+impl MachinePort {
+    pub const fn tcp(number: u16) -> Self {
+        Self { number, is_udp: false }
+    }
+}
+
+impl From<MachinePort> for Opening {
+    fn from(MachinePort { number, is_udp }: MachinePort) -> Self {
+        Self { is_udp, ..Self::tcp(number) }
+    }
+}
+
+impl fmt::Display for MachinePort {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{}", self.number, if self.is_udp { "/udp" } else { "" })
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

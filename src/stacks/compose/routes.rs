@@ -75,7 +75,7 @@ pub(super) fn add_down_page(
 pub(super) fn add_cluster_port(draft: &mut Draft, item: &Item) -> Result<(), Note> {
     let text = item.text()?.trim();
     let port = cluster_port(text).map_err(|why| item.note(why))?;
-    let own = format!("{}{}", port.number, if port.is_udp { "/udp" } else { "" });
+    let own = port.outer().to_string();
     if draft.mappings.insert(own.clone(), format!("{}:{own}", port.number)).is_some() {
         return Err(item.note("the service has this port already, here or in `ports`"));
     }

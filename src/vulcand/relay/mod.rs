@@ -23,6 +23,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::proxy::{ListenError, Proxy, machine_answers};
 use base::url::Origin;
 use rpc::balancers::{ClusterPort, REFUSING_PORT};
+use rpc::wire::firewall::MachinePort;
 
 /// Time for which an instance comes last after a failed connection.
 const PAUSE: Duration = Duration::from_secs(5);
@@ -63,7 +64,8 @@ impl Target {
 
     /// Ends the connections if its machine is lost. Nothing else would, for many minutes.
     async fn see_off(self: Arc<Self>, proxy: Arc<Proxy>) {
-        let (kernel, mut misses) = (Origin::tcp(self.address.ip().to_string(), REFUSING_PORT), 0);
+        let kernel = Origin::tcp(self.address.ip().to_string(), REFUSING_PORT);
+        let mut misses = 0;
         while Arc::strong_count(&self) > 1 {
             if machine_answers(&*proxy.net, &kernel, PROBE_TIME).await {
                 misses = 0;
@@ -111,8 +113,7 @@ impl Targets {
 /// The open ports.
 pub(crate) struct Relays {
     proxy: Arc<Proxy>,
-    /// By number, and `true` for UDP.
-    open: BTreeMap<(u16, bool), (Arc<Targets>, DropGuard)>,
+    open: BTreeMap<MachinePort, (Arc<Targets>, DropGuard)>,
 }
 
 impl Relays {
@@ -126,22 +127,19 @@ impl Relays {
         wanted: Vec<Relayed>,
     ) -> Vec<(String, Result<(), ListenError>)> {
         let Some(interface) = self.proxy.settings.interface.clone() else { return Vec::new() };
-        let key_of = |port: &ClusterPort| (port.number, port.is_udp);
-        self.open.retain(|key, _| wanted.iter().any(|one| key_of(&one.port) == *key));
+        self.open.retain(|key, _| wanted.iter().any(|one| one.port.outer() == *key));
 
-        let (mut owners, mut results) = (BTreeMap::new(), Vec::new());
+        let mut owners = BTreeMap::new();
+        let mut results = Vec::new();
         for Relayed { service, port, instances } in &wanted {
-            let result = match *owners.entry(key_of(port)).or_insert(service) {
+            let result = match *owners.entry(port.outer()).or_insert(service) {
                 owner if owner != service => Err(ListenError::SamePort(owner.clone())),
                 _ => self
-                    .open(&interface, key_of(port))
+                    .open(&interface, port.outer())
                     .await
                     .map(|targets| targets.set(instances, &self.proxy)),
             };
-            results.push((
-                format!("{service}:{}{}", port.number, if port.is_udp { "/udp" } else { "" }),
-                result,
-            ));
+            results.push((format!("{service}:{}", port.outer()), result));
         }
         results
     }
@@ -149,15 +147,16 @@ impl Relays {
     async fn open(
         &mut self,
         interface: &str,
-        (number, is_udp): (u16, bool),
+        port: MachinePort,
     ) -> Result<Arc<Targets>, ListenError> {
-        if let Some((targets, _)) = self.open.get(&(number, is_udp)) {
+        if let Some((targets, _)) = self.open.get(&port) {
             return Ok(targets.clone());
         }
 
+        let MachinePort { number, is_udp } = port;
         let address = format!("{interface}:{number}");
-        let (targets, closed) =
-            (Arc::<Targets>::default(), self.proxy.tasks.stopping().child_token());
+        let targets = Arc::<Targets>::default();
+        let closed = self.proxy.tasks.stopping().child_token();
         let opened = if is_udp {
             udp::open(&self.proxy, (interface, number), targets.clone(), closed.clone()).await
         } else {
@@ -166,7 +165,7 @@ impl Relays {
         opened.map_err(|source| ListenError::Bind { address: address.clone(), source })?;
 
         tracing::info!(address, is_udp, "listening for a service");
-        self.open.insert((number, is_udp), (targets.clone(), closed.drop_guard()));
+        self.open.insert(port, (targets.clone(), closed.drop_guard()));
         Ok(targets)
     }
 }
