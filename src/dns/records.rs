@@ -95,6 +95,10 @@ impl Agenda {
             && self.visits.get(name).is_none_or(|it| it.reached.as_ref() != Some(wanted))
     }
 
+    fn has_failures(&self) -> bool {
+        self.visits.values().any(|visit| visit.failures > 0)
+    }
+
     /// Returns the next hosts: those that visitors wait for, then new ones, and else the one whose review is due.
     fn due(&mut self, records: &Records, wanted: &Addresses, unix_time: u64) -> Vec<String> {
         self.visits.retain(|name, _| records.hosts.contains_key(name));
@@ -110,7 +114,7 @@ impl Agenda {
                     urgent.extend((*at + delay <= now).then_some((!is_behind, *count, name)));
                 }
                 Some(Visit { at, .. }) if !is_behind && !has_expired(host, unix_time) => {
-                    let waits = host.verdict.obstacle(name).is_some();
+                    let waits = host.verdict.is_obstacle();
                     reviews.push((
                         *at + if waits { OBSTACLE_INTERVAL } else { REVIEW_INTERVAL },
                         name,
@@ -203,7 +207,8 @@ pub(crate) async fn run(
     let mut written_at = Instant::now();
     loop {
         let goal = goals.current().await;
-        let (names, wanted) = (authority.own_names(&goal.names), goal.addresses());
+        let names = authority.own_names(&goal.names);
+        let wanted = goal.addresses();
         let mut records = with_names(&worker.saved.value, &names, authority, term.now());
         let is_behind = records.hosts.iter().any(|host| worker.agenda.is_behind(host, &wanted));
         records.is_settled &= !is_behind && records.addresses == wanted;
@@ -229,7 +234,9 @@ pub(crate) async fn run(
 
         let due = worker.agenda.due(&worker.saved.value, &wanted, term.now());
         if due.is_empty() {
-            timeout(TICK, goals.changed()).await.ok();
+            // At rest, only a review can become due.
+            let is_at_rest = worker.saved.value.is_settled && !worker.agenda.has_failures();
+            timeout(if is_at_rest { REVIEW_PAUSE } else { TICK }, goals.changed()).await.ok();
             continue;
         }
         let failures = worker.work(&due, &goal, &names).await?;
@@ -251,7 +258,8 @@ impl Worker<'_> {
         names: &BTreeSet<String>,
     ) -> Result<Vec<ProviderError>, KeysFailure> {
         let Self { term, authority, .. } = *self;
-        let (provider, wanted) = (&*authority.provider, goal.addresses());
+        let provider = &*authority.provider;
+        let wanted = goal.addresses();
         let places: Vec<_> = due.iter().filter_map(|name| authority.place(name)).collect();
         let began = Instant::now();
         let mut records = self.saved.value.clone();

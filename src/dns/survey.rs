@@ -51,7 +51,7 @@ impl Survey<'_> {
     /// Returns `None` for a name without records.
     async fn leads_elsewhere(self, place: Place<'_>) -> Result<Option<bool>, ProviderError> {
         let (found, verdict) = self.of_name(place).await?;
-        Ok((!found.is_empty()).then(|| verdict.obstacle(place.name).is_some()))
+        Ok((!found.is_empty()).then_some(verdict.is_obstacle()))
     }
 
     /// Names the nearest wildcard above a name, if it leads to other machines. A first record would take its visitors.

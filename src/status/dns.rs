@@ -67,7 +67,8 @@ impl Sources<'_> {
         }
 
         for (id, absence) in &left_out {
-            let (name, is_last) = (names.of(id), balancers.contains_key(id));
+            let name = names.of(id);
+            let is_last = balancers.contains_key(id);
             let is_absent = names.absent.iter().any(|fact| fact.id == *id);
             let command = format!("fleetctl ssh {} vctl status", names.typed(id));
             match absence {
@@ -141,9 +142,8 @@ impl Sources<'_> {
             row.doubt("the DNS records are being changed", journal);
         }
 
-        let kept = hosts.values().filter(|host| {
-            host.failure.is_none() && matches!(host.verdict, Verdict::Kept | Verdict::Follows(_))
-        });
+        let kept =
+            hosts.values().filter(|host| host.failure.is_none() && host.verdict.is_looked_after());
         row.remark(format_args!(
             "{} keeps the records of {} of {} hosts",
             setting.provider,
@@ -161,12 +161,10 @@ impl Sources<'_> {
 
         let Records { hosts: known, .. } =
             self.settings.dns().map_or_default(|_| parsed(self.keys, RECORDS));
-        let is_kept = |host: &String| {
-            known
-                .get(host)
-                .is_some_and(|it| matches!(it.verdict, Verdict::Kept | Verdict::Follows(_)))
-        };
-        let (mut hosts, mut named) = (Vec::new(), BTreeSet::<&IpAddr>::new());
+        let is_kept =
+            |host: &String| known.get(host).is_some_and(|it| it.verdict.is_looked_after());
+        let mut hosts = Vec::new();
+        let mut named = BTreeSet::<&IpAddr>::new();
         for (host, found) in self.lookups.iter().filter(|(host, _)| !is_kept(host)) {
             let mut stale = found.iter().filter(|it| own.contains(it)).peekable();
             hosts.extend(stale.peek().map(|_| host.as_str()));

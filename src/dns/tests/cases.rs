@@ -139,7 +139,7 @@ async fn host_that_another_record_leads_elsewhere_is_left_alone() {
         .await;
     pass(20).await;
     let known = cluster.read::<Records>(RECORDS).await.hosts;
-    assert!(hosts.iter().all(|host| known[*host].verdict.obstacle(host).is_some()), "{known:?}");
+    assert!(hosts.iter().all(|host| known[*host].verdict.is_obstacle()), "{known:?}");
     assert_eq!(cluster.zone.lock().changes.len(), changes);
 
     cluster.write(hosts[0], Kind::A, &["198.51.1.1"]);
@@ -191,7 +191,8 @@ async fn previews_below_a_wildcard_cost_no_requests_at_a_loss() {
 
 #[tokio::test(start_paused = true)]
 async fn hook_gets_each_change_until_it_takes_it() {
-    let (net, origin) = (MemoryNet::default(), scripted::origin());
+    let net = MemoryNet::default();
+    let origin = scripted::origin();
     let replies = vec![Reply::ok(""), Reply::status(500, "", ""), Reply::ok("")];
     let server = ScriptedServer::start(&net, &origin, &Tasks::default(), replies).await;
     let mut cluster = Cluster::new(1, &Arc::default()).await;

@@ -42,7 +42,7 @@ impl Outlook {
         let Some(zones) = settings.dns().map(|setting| setting.zones) else { return Ok(None) };
         let roster = document::parsed::<Roster>(keys, ROSTER).await?.unwrap_or_default();
         let mut known = document::parsed::<Records>(keys, RECORDS).await?.unwrap_or_default().hosts;
-        known.retain(|_, host| host.verdict.obstacle("").is_none());
+        known.retain(|_, host| !host.verdict.is_obstacle());
 
         let mut asked = hosts.clone();
         asked.retain(|host| zones.of(host).is_some() && !known.contains_key(host));

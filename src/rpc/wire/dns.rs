@@ -173,6 +173,16 @@ pub enum Verdict {
 }
 
 impl Verdict {
+    /// Returns `true` if the host leads to the balancers that serve.
+    pub const fn is_looked_after(&self) -> bool {
+        matches!(self, Self::Kept | Self::Follows(_))
+    }
+
+    /// Returns `true` if the cluster leaves the records alone.
+    pub const fn is_obstacle(&self) -> bool {
+        matches!(self, Self::Foreign(_) | Self::Blocked(_))
+    }
+
     /// Returns the sentence for records that the cluster leaves alone.
     pub fn obstacle(&self, host: &str) -> Option<String> {
         let cause = match self {
