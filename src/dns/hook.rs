@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use http::Method;
+use http::{Method, StatusCode};
 use serde_json::json;
 use tokio::time::timeout;
 
@@ -12,7 +12,7 @@ use crate::keeper::{Reached, Term};
 use crate::saved::Saved;
 use base::backoff::Backoff;
 use base::exit::chain;
-use base::http::client::{HttpClient, Request};
+use base::http::client::{HttpClient, HttpError, Request};
 use base::sha256::Sha256;
 use base::url::Url;
 use rpc::keys::KeysFailure;
@@ -33,6 +33,15 @@ pub struct Hook {
     pub cluster: String,
     /// Serial of the setting. A new one gets the present balancers.
     pub serial: u64,
+}
+
+/// Failure of a call. None has more of the URL than its host.
+#[derive(Debug, thiserror::Error)]
+enum CallError {
+    #[error(transparent)]
+    Unreachable(HttpError),
+    #[error("it answers {0}")]
+    Refused(StatusCode),
 }
 
 impl fmt::Debug for Hook {
@@ -57,7 +66,7 @@ impl Hook {
                 reached.send_replace(None);
                 saved.set(HookState { told: String::new(), ..saved.value.clone() }).await?;
 
-                let failure = self.call(message).await.err();
+                let failure = self.call(message).await.err().map(|error| chain(&error));
                 saved
                     .set(HookState {
                         told: if failure.is_none() { digest } else { String::new() },
@@ -85,12 +94,11 @@ impl Hook {
             .to_string()
     }
 
-    /// No error has more of the URL than its host.
-    async fn call(&self, message: String) -> Result<(), String> {
+    async fn call(&self, message: String) -> Result<(), CallError> {
         let request = Request::new(Method::POST, self.url.target.clone())
             .with_body("application/json", message);
         let response = self.http.open(&self.url.origin, request.within(TIMEOUT)).await;
-        let status = response.map_err(|error| chain(&error))?.status;
-        if status.is_success() { Ok(()) } else { Err(format!("it answers {status}")) }
+        let status = response.map_err(CallError::Unreachable)?.status;
+        if status.is_success() { Ok(()) } else { Err(CallError::Refused(status)) }
     }
 }
