@@ -83,7 +83,8 @@ impl NameServers {
 
     /// Returns `None` unless the server answers with authority.
     async fn values(&self, server: &str, name: &str, kind: Kind) -> Option<BTreeSet<String>> {
-        let (server, question) = (Origin::tcp(server, PORT), query(name, record_type(kind)).ok()?);
+        let server = Origin::tcp(server, PORT);
+        let question = query(name, record_type(kind)).ok()?;
         let response =
             Message::from_vec(&exchange(&*self.net, &server, &question, TIMEOUT).await.ok()?)
                 .ok()?;

@@ -73,14 +73,16 @@ pub(crate) fn steps(found: &[Record], wanted: &Addresses, ttl: u32) -> Steps {
         let texts = |all: &Addresses| -> BTreeSet<_> {
             all.iter().filter(is_of_kind).map(ToString::to_string).collect()
         };
-        let (present, wanted) = (texts(&addresses_in(found)), texts(wanted));
+        let present = texts(&addresses_in(found));
+        let wanted = texts(wanted);
         if kind == Kind::A && wanted.is_empty() {
             continue;
         }
 
         let has_other_ttl =
             found.iter().any(|it| it.kind == kind && it.ttl.is_some_and(|own| own != ttl));
-        let (missing, extra) = (&wanted - &present, &present - &wanted);
+        let missing = &wanted - &present;
+        let extra = &present - &wanted;
         let actions = [
             (!missing.is_empty()).then_some(Action::Add(missing)),
             (!extra.is_empty()).then_some(Action::Remove(extra)),

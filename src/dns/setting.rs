@@ -175,7 +175,8 @@ pub fn provider(
     key: &str,
     http: HttpClient,
 ) -> Result<Arc<dyn Provider>, BadSetting> {
-    let (known, origin) = (known(&setting.provider)?, origin(setting)?);
+    let known = known(&setting.provider)?;
+    let origin = origin(setting)?;
     let bad_key = BadSetting::Key(known.key_form);
     let key = key.trim();
     if known.name == RFC_2136 {

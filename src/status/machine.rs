@@ -222,7 +222,9 @@ impl Stored {
 
         rows.extend(directory::row(settings, now));
         if !self.dns.is_lost {
-            let (keys, reports, lookups) = (&self.dns, &self.report, &dns::Lookups::new());
+            let keys = &self.dns;
+            let reports = &self.report;
+            let lookups = &dns::Lookups::new();
             rows.extend(dns::row(&dns::Sources {
                 settings,
                 keys,

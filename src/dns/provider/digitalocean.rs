@@ -55,7 +55,8 @@ impl Provider for DigitalOcean {
         Box::pin(async move {
             let records = format!("/v2/domains/{}/records", place.zone);
             let one = |record: &Record| format!("{records}/{}", record.handle);
-            let (kind, ttl) = (edit.kind.name(), edit.ttl);
+            let kind = edit.kind.name();
+            let ttl = edit.ttl;
 
             let mut calls = Vec::new();
             for value in edit.added() {

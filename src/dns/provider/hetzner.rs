@@ -72,14 +72,16 @@ impl Hetzner {
 impl Provider for Hetzner {
     fn list<'a>(&'a self, place: Place<'a>, _: &'a [Kind]) -> Call<'a, Vec<Record>> {
         Box::pin(async move {
-            let (zone, name) = (place.zone, place.relative());
+            let zone = place.zone;
+            let name = place.relative();
             let target =
                 format!("/v1/zones/{zone}/rrsets?name={}&per_page={PAGE_SIZE}", escaped(name));
             let all: Listing = self.0.get(zone, target).await?;
 
             let mut records = Vec::new();
             for set in whole(all.rrsets, PAGE_SIZE)?.into_iter().filter(|set| set.name == name) {
-                let (kind, ttl) = (Kind::of(&set.r#type), set.ttl.unwrap_or(OF_ZONE));
+                let kind = Kind::of(&set.r#type);
+                let ttl = set.ttl.unwrap_or(OF_ZONE);
                 for Listed { value } in set.records {
                     let is_relative =
                         matches!(kind, Kind::Cname | Kind::Ns) && !value.ends_with('.');

@@ -158,7 +158,8 @@ impl Provider for Rfc2136 {
 
     fn apply<'a>(&'a self, Place { zone, name }: Place<'a>, edit: &'a Edit) -> Call<'a, ()> {
         Box::pin(async move {
-            let (name, mut message) = (name_of(name)?, update(zone)?);
+            let name = name_of(name)?;
+            let mut message = update(zone)?;
             let record = |value: &String, class, ttl| {
                 let address =
                     value.parse::<std::net::IpAddr>().ok().filter(|_| edit.kind != Kind::Txt);

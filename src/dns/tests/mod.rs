@@ -144,7 +144,8 @@ impl Cluster {
         settings.set(&DNS, &setting::parse(SETTING).unwrap(), 1);
         cluster.set(SETTINGS, Some(json!(settings))).await;
         for number in 1..=MACHINES {
-            let (id, addresses) = (cluster.id(number), [cluster.address(number)]);
+            let id = cluster.id(number);
+            let addresses = [cluster.address(number)];
             let report =
                 json!({"has_secret": number <= MEMBERS, "state": {"public_addresses": addresses}});
             cluster.set(&format!("{REPORTS}/{id}"), Some(report)).await;

@@ -21,7 +21,8 @@ const LEASE: Duration = Duration::from_secs(5);
 
 async fn disturb(cluster: &mut Cluster, random: &Random) {
     let draw = |count: u8| u8::try_from(random.between(1, count.into())).unwrap();
-    let (machine, member) = (draw(MACHINES), draw(MEMBERS));
+    let machine = draw(MACHINES);
+    let member = draw(MEMBERS);
     match random.below(14) {
         0 | 1 => cluster.cut_power(machine),
         2..=4 => cluster.start(machine).await,
@@ -78,7 +79,8 @@ fn check_changes(cluster: &Cluster, seed: u64) {
 }
 
 async fn live(seed: u64) {
-    let (zone, random) = (Arc::default(), Random::seeded(seed));
+    let zone = Arc::default();
+    let random = Random::seeded(seed);
     let mut other = Cluster::new(2, &zone).await;
     other.route("web", "taken.shop.example").await;
     other.start_all().await;

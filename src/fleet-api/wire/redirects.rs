@@ -146,7 +146,8 @@ fn without_groups(replacement: &str) -> String {
 /// Returns the URL to which a balancer sends a client.
 fn next(routes: &[Compiled<'_>], url: &str) -> Option<String> {
     let uri: Uri = url.parse().ok()?;
-    let (host, path) = (uri.authority()?.as_str(), uri.path_and_query()?.as_str());
+    let host = uri.authority()?.as_str();
+    let path = uri.path_and_query()?.as_str();
     let url = format!("{}://{host}{path}", uri.scheme_str()?);
     let (head, ()) = Request::get(path).header(header::HOST, host).body(()).ok()?.into_parts();
 

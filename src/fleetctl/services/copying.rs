@@ -97,7 +97,8 @@ impl DockerCopy<'_> {
 
     async fn download(&self, Copying { local, remote, .. }: &Copying) -> io::Result<u8> {
         let (sender, receiver) = tokio::io::duplex(PIPE_BYTES);
-        let (receiver, local) = (SyncIoBridge::new(receiver), local.clone());
+        let receiver = SyncIoBridge::new(receiver);
+        let local = local.clone();
         let is_content = means_content(remote.as_ref());
 
         let line = self.line(remote, false);
@@ -142,7 +143,8 @@ impl DockerCopy<'_> {
             };
 
         let (sender, receiver) = tokio::io::duplex(PIPE_BYTES);
-        let (sender, line) = (SyncIoBridge::new(sender), self.line(&directory, true));
+        let sender = SyncIoBridge::new(sender);
+        let line = self.line(&directory, true);
         let (status, packed) = tokio::join!(
             biased;
             self.machine.pipe(&line, receiver, (tokio::io::sink(), tokio::io::stderr())),

@@ -51,7 +51,8 @@ fn reach(ports: &[Opening], open: Option<&[Opening]>) -> Vec<String> {
         return ports.iter().map(line).collect();
     };
 
-    let (mut lines, mut closed) = (Vec::new(), BTreeMap::<String, Vec<_>>::new());
+    let mut lines = Vec::new();
+    let mut closed = BTreeMap::<String, Vec<_>>::new();
     for port in ports {
         let fitting = WEB_PORTS.iter().chain(open).filter(|it| it.covers(port));
         match fitting.map(|it| Some(format!(", {}", it.from?))).collect() {

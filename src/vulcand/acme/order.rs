@@ -281,10 +281,8 @@ impl Ordering<'_> {
     /// Lets the member that keeps the DNS records publish a text, and waits until all name servers have it. The CA has
     /// not been asked by then, so a failure counts against none of its limits.
     async fn publish_proof(&self, text: String) -> Result<(), Failure> {
-        let (path, proof) = (
-            self.proof_path(),
-            Proof { name: self.name.to_owned(), text, state: ProofState::Asked },
-        );
+        let path = self.proof_path();
+        let proof = Proof { name: self.name.to_owned(), text, state: ProofState::Asked };
         self.keys.put(&path, Write::json(&proof).with_ttl(CHALLENGE_TTL)).await?;
 
         let look = || document::parsed::<Proof>(self.keys, &path);

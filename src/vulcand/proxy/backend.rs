@@ -317,7 +317,8 @@ impl Server {
         has_other: &(dyn Fn() -> bool + Sync),
     ) -> io::Result<Box<Connection>> {
         let mut opening = pin!(Connection::open(&*proxy.net, &self.endpoint, &self.transport));
-        let (began, mut pause) = (Instant::now(), SILENCE);
+        let began = Instant::now();
+        let mut pause = SILENCE;
         loop {
             if let Ok(opened) = timeout(pause, &mut opening).await {
                 return opened;

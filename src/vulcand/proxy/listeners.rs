@@ -225,7 +225,8 @@ pub(crate) fn serve_socket(
     (permits, closed): (Arc<Semaphore>, CancellationToken),
     serve: impl Fn(Box<dyn Io>, Caller, OwnedSemaphorePermit) + Send + Sync + 'static,
 ) {
-    let (settings, stopping) = (proxy.settings.clone(), proxy.tasks.stopping());
+    let settings = proxy.settings.clone();
+    let stopping = proxy.tasks.stopping();
     proxy.tasks.spawn_short(async move {
         closed.run_until_cancelled(accept(&mut *incoming, &permits, &serve)).await;
         if stopping.is_cancelled() && !settings.stop_mark.as_deref().is_some_and(Path::exists) {

@@ -28,9 +28,11 @@ pub(super) async fn open(
     closed: CancellationToken,
 ) -> io::Result<()> {
     let incoming = proxy.sockets.bind(address).await?;
-    let (permits, shared) = (Arc::new(Semaphore::new(CONNECTIONS_MAX)), proxy.clone());
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let shared = proxy.clone();
     serve_socket(proxy, incoming, (permits, closed), move |io, caller, permit| {
-        let (proxy, targets) = (shared.clone(), targets.in_turn());
+        let proxy = shared.clone();
+        let targets = targets.in_turn();
         shared.tasks.spawn_until_stopped("relay", async move {
             let _permit = permit;
             if let Err(error) = relay(&proxy, io, header(caller.address, number), targets).await {
@@ -61,7 +63,8 @@ async fn connect(
     net: &dyn Net,
     targets: Vec<Arc<Target>>,
 ) -> io::Result<(Arc<Target>, Box<dyn Io>)> {
-    let (mut untried, mut dials) = (targets.into_iter(), FuturesUnordered::new());
+    let mut untried = targets.into_iter();
+    let mut dials = FuturesUnordered::new();
     loop {
         let latest = untried.next();
         dials.extend(latest.clone().map(|target| async move {

@@ -107,7 +107,8 @@ impl Port {
     }
 
     fn receive(&self, buffer: &mut [u8]) -> io::Result<(usize, Client)> {
-        let (mut parts, mut control) = ([IoSliceMut::new(buffer)], nix::cmsg_space!(in6_pktinfo));
+        let mut parts = [IoSliceMut::new(buffer)];
+        let mut control = nix::cmsg_space!(in6_pktinfo);
         let message = recvmsg::<SockaddrStorage>(
             self.socket.as_raw_fd(),
             &mut parts,
@@ -146,7 +147,8 @@ impl Port {
 
         let flow = Arc::new(Flow { socket, target, used_at: Mutex::new(Instant::now()) });
         flows.insert(client.address, flow.clone());
-        let (port, own) = (self.clone(), flow.clone());
+        let port = self.clone();
+        let own = flow.clone();
         self.tasks.spawn_until_stopped("flow", async move {
             port.answer(&own, client).await;
             port.flows.lock().remove(&client.address);
@@ -184,7 +186,8 @@ impl Port {
         flow.socket.try_recv_buf(&mut datagram)?;
 
         let source: Vec<_> = arrival.iter().map(ControlMessage::Ipv6PacketInfo).collect();
-        let (parts, address) = ([IoSlice::new(&datagram)], SockaddrStorage::from(address));
+        let parts = [IoSlice::new(&datagram)];
+        let address = SockaddrStorage::from(address);
         Ok(sendmsg(self.socket.as_raw_fd(), &parts, &source, MsgFlags::empty(), Some(&address))?)
     }
 }
@@ -209,7 +212,8 @@ mod tests {
     #[tokio::test]
     async fn client_stays_with_its_instance_until_that_leaves() {
         let tasks = Tasks::default();
-        let (first, second) = (instance("a", &tasks).await, instance("b", &tasks).await);
+        let first = instance("a", &tasks).await;
+        let second = instance("b", &tasks).await;
         let targets = Arc::new(Targets {
             all: vec![first.clone(), second.clone()].into(),
             ..Targets::default()

@@ -74,7 +74,8 @@ async fn further_routes_have_their_own_port_guards_and_redirects() {
 
 #[tokio::test(start_paused = true)]
 async fn slow_request_runs_once_and_an_event_stream_may_rest() {
-    let (rig, count) = (Rig::with(settings()).await, Arc::<AtomicUsize>::default());
+    let rig = Rig::with(settings()).await;
+    let count = Arc::<AtomicUsize>::default();
     for port in [9100, 9101] {
         let count = count.clone();
         rig.serve(port, move |request: Request<_>| {

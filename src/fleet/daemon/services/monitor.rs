@@ -145,7 +145,8 @@ impl Monitor {
             return;
         }
 
-        let (registry, host) = (&self.context.registry, self.host(watched));
+        let registry = &self.context.registry;
+        let host = self.host(watched);
         let ports = watched.options.routed_ports().into_iter();
         let addresses: Vec<_> = ports.map(|port| balancers::address(&host, port)).collect();
         while registry.is_live() && registry.is_balanced(&addresses).await.unwrap_or(true) {
