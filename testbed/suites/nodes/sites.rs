@@ -134,7 +134,8 @@ impl Owner {
     }
 
     fn reboot(&mut self, number: u8, command: &str) {
-        let (machine, began) = (self.0.cluster.machine_mut(number), Instant::now());
+        let machine = self.0.cluster.machine_mut(number);
+        let began = Instant::now();
         machine.ssh().root(&format!("systemd-run --quiet {command}")).unwrap();
         wait::until("its reboot", BOOT, || machine.awaits_reboot().ok_or("it runs")).unwrap();
         say(&format!("  `{command}` has taken {:.1?}", began.elapsed()));
@@ -233,6 +234,42 @@ fn soak_sites_outlive_each_machine() {
             },
         );
     }
+    steps.step("nothing changes without a quorum", || {
+        let tell_two = |verb: &str, units: &str| {
+            for number in [2, 3] {
+                owner
+                    .0
+                    .cluster
+                    .machine(number)
+                    .ssh()
+                    .root(&format!("systemctl {verb} {units}"))
+                    .unwrap();
+            }
+        };
+        let soa = format!("dig +short @{PRIMARY} SOA shop.example");
+        let before = owner.run(&soa);
+        tell_two("kill --signal STOP", "etcd2");
+        tell_two("kill --signal STOP", "vulcand");
+        owner.run(&format!(
+            "timeout 20 sh -c 'while [ \"$({soa})\" = \"$0\" ]; do sleep 1; done' '{}' || true",
+            before.trim()
+        ));
+        assert_eq!(owner.run(&soa), before);
+
+        tell_two("kill --signal CONT", "vulcand etcd2");
+        owner.is_whole();
+    });
+    steps.step("a drain fails while the webhook does", || {
+        owner.run(&format!(
+            "corebox cluster set balancer-hook=http://{}:9/ || true",
+            hoster::OPERATOR
+        ));
+        owner.until("corebox status | grep balancer-hook");
+        owner.is_refused("corebox drain node2", "the webhook has not taken the change");
+
+        owner.run("fleetctl undrain node2; corebox cluster set balancer-hook=off");
+        owner.is_whole();
+    });
 }
 
 #[test]
@@ -274,19 +311,20 @@ fn soak_sites_get_wildcards_and_ports_from_their_file() {
     steps.step("records of others are named, and stay", || {
         owner.run(&format!(
             "printf '%s\\n' 'server {PRIMARY}' 'add cdn.shop.example 60 CNAME edge.other.example' \
-                'add old.shop.example 60 A 192.0.2.9' send | nsupdate -k {KEY_FILE}"
+                'add old.shop.example 60 A 192.0.2.9' 'add *.eu.shop.example 60 A 192.0.2.9' send | nsupdate -k {KEY_FILE}"
         ));
         owner.write(
             "more.yaml",
             &SHOP.replace(
                 "`shop.example`",
-                "`cdn.shop.example`, `old.shop.example`, `a.other.example`",
+                "`cdn.shop.example`, `old.shop.example`, `fr.eu.shop.example`, `a.other.example`",
             ),
         );
         let plan = owner.run("corebox deploy --plan more.yaml");
         for words in [
             "a CNAME to edge.other.example is in the way",
             "they name 192.0.2.9",
+            "the wildcard *.eu.shop.example, which leads elsewhere",
             "a.other.example is in no zone",
         ] {
             assert!(plan.contains(words), "{plan}");
@@ -294,7 +332,13 @@ fn soak_sites_get_wildcards_and_ports_from_their_file() {
 
         owner.run("corebox deploy more.yaml");
         owner.until("corebox status | grep 'records of old.shop.example are left alone'");
-        assert_eq!(owner.run(&format!("dig +short @{PRIMARY} old.shop.example")), "192.0.2.9\n");
+        owner.until("corebox status | grep 'records of fr.eu.shop.example are left alone'");
+        let named = owner.run(&format!("dig +short @{PRIMARY} old.shop.example fr.eu.shop.example"));
+        assert_eq!(named, "192.0.2.9\n192.0.2.9\n");
+
+        let excepted = ["cdn", "old", "fr.eu"].map(|host| format!(",except={host}.shop.example"));
+        owner.run(&name_servers::setting(&format!("{zones}{}", excepted.concat())));
+        owner.until("corebox status --output json > status.json || true; ! grep 'left alone' status.json");
         owner.run("corebox down --yes shop");
     });
     steps.step("sites.md", || {
@@ -331,7 +375,14 @@ fn ports_lead_to_an_instance(owner: &Owner) {
 
     let stranger = hoster::stranger(owner.0.cluster.net());
     assert_eq!(reached(&stranger, hoster::public(1).into(), &[5300]), [0_u16; 0]);
+    let from_container = format!(
+        "cd shop-site; corebox exec -T web@1 busybox nc -w 2 {} 5300 < /dev/null",
+        hoster::public(2)
+    );
+    owner.0.operator.refused(&with_agent(&from_container)).unwrap();
+
     owner.run("corebox cluster set --yes firewall=5300,5300/udp");
+    owner.until(&with_agent(&from_container));
     for number in MEMBERS {
         let address = hoster::public(number);
         owner.until(&format!("for way in tcp notcp; do dig +short +$way -p 5300 @{address} a.test | grep -x 192.0.2.1; done"));
@@ -352,4 +403,8 @@ fn owner_reaches_an_instance(owner: &Owner) {
     );
     assert!(said.contains("leads to port 80") && said.ends_with("copied\n"), "{said}");
     owner.is_refused("corebox proxy web.shop 81", "takes no connection at port 81");
+
+    // The machine itself answers at port 80.
+    owner.run("corebox stop web.shop");
+    owner.is_refused("timeout 60 corebox proxy web.shop@1 18080:80", "web.shop");
 }
