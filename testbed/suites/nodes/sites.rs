@@ -23,6 +23,10 @@ services:
     expose: [80]
     deploy: {replicas: 2}
     x-service: {Route: 'Host(`shop.example`)', HealthyAfter: 1s}";
+const PROBES: &str = "name: probe
+services:
+  plain: {image: coreos/example, x-service: {HealthyAfter: 0}}
+  granted: {image: coreos/example, x-service: {HealthyAfter: 0, MachinePorts: 5300}}";
 const CURL: &str = "curl -sS -m 20 --cacert root.pem";
 
 /// Request of a visitor.
@@ -375,14 +379,17 @@ fn ports_lead_to_an_instance(owner: &Owner) {
 
     let stranger = hoster::stranger(owner.0.cluster.net());
     assert_eq!(reached(&stranger, hoster::public(1).into(), &[5300]), [0_u16; 0]);
-    let from_container = format!(
-        "cd shop-site; corebox exec -T web@1 busybox nc -w 2 {} 5300 < /dev/null",
-        hoster::public(2)
-    );
-    owner.0.operator.refused(&with_agent(&from_container)).unwrap();
 
     owner.run("corebox cluster set --yes firewall=5300,5300/udp");
-    owner.until(&with_agent(&from_container));
+    owner.write("probe.yaml", PROBES);
+    owner.run("corebox deploy probe.yaml");
+    let from = |service| {
+        let address = hoster::public(2);
+        format!("corebox exec -T {service}.probe busybox nc -w 2 {address} 5300 < /dev/null")
+    };
+    owner.run(&from("granted"));
+    owner.is_refused(&from("plain"), "timed out");
+
     for number in MEMBERS {
         let address = hoster::public(number);
         owner.until(&format!("for way in tcp notcp; do dig +short +$way -p 5300 @{address} a.test | grep -x 192.0.2.1; done"));
