@@ -45,6 +45,7 @@ pub mod s3;
 pub mod seal;
 pub mod sha256;
 pub mod shell;
+pub mod spool;
 pub mod systemd;
 pub mod tasks;
 pub mod text;
