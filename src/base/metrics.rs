@@ -149,21 +149,45 @@ impl Page {
     pub fn histograms<L: Display>(&mut self, name: &str, about: &str, samples: &[(L, &Histogram)]) {
         self.head(name, about, "histogram");
         for (labels, histogram) in samples {
-            let labels = labels.to_string();
-            let comma = if labels.is_empty() { "" } else { "," };
-            let braced = if labels.is_empty() { String::new() } else { format!("{{{labels}}}") };
-            let mut total = 0;
-            for (bound, count) in histogram.bounds().zip(&histogram.counts) {
-                total += count.load(Ordering::Relaxed);
-                let bound = bound.as_secs_f64();
-                self.line(format_args!("{name}_bucket{{{labels}{comma}le=\"{bound}\"}} {total}"));
-            }
-            total += histogram.counts[BUCKETS].load(Ordering::Relaxed);
-            let sum = Duration::from_nanos(histogram.nanos.load(Ordering::Relaxed)).as_secs_f64();
-            self.line(format_args!("{name}_bucket{{{labels}{comma}le=\"+Inf\"}} {total}"));
-            self.line(format_args!("{name}_sum{braced} {sum}"));
-            self.line(format_args!("{name}_count{braced} {total}"));
+            let counts = histogram.counts.each_ref().map(|count| count.load(Ordering::Relaxed));
+            let sum = Duration::from_nanos(histogram.nanos.load(Ordering::Relaxed));
+            self.histogram(name, &labels.to_string(), (histogram.bounds(), &counts), sum);
         }
+    }
+
+    /// Adds a family of histograms that another program has counted: the labels, the counts up to each of the `bounds`
+    /// and above the last, and the sum.
+    pub fn counted_histograms<'a>(
+        &mut self,
+        (name, about): (&str, &str),
+        bounds: &[Duration],
+        samples: impl IntoIterator<Item = (String, &'a [u64], Duration)>,
+    ) {
+        self.head(name, about, "histogram");
+        for (labels, counts, sum) in samples {
+            self.histogram(name, &labels, (bounds.iter().copied(), counts), sum);
+        }
+    }
+
+    fn histogram(
+        &mut self,
+        name: &str,
+        labels: &str,
+        (bounds, counts): (impl Iterator<Item = Duration>, &[u64]),
+        sum: Duration,
+    ) {
+        let comma = if labels.is_empty() { "" } else { "," };
+        let braced = if labels.is_empty() { String::new() } else { format!("{{{labels}}}") };
+        let up_to = |end| counts.iter().take(end).copied().fold(0, u64::saturating_add);
+        for (at, bound) in bounds.enumerate() {
+            let (bound, total) = (bound.as_secs_f64(), up_to(at + 1));
+            self.line(format_args!("{name}_bucket{{{labels}{comma}le=\"{bound}\"}} {total}"));
+        }
+
+        let total = up_to(counts.len());
+        self.line(format_args!("{name}_bucket{{{labels}{comma}le=\"+Inf\"}} {total}"));
+        self.line(format_args!("{name}_sum{braced} {}", sum.as_secs_f64()));
+        self.line(format_args!("{name}_count{braced} {total}"));
     }
 
     pub fn into_text(self) -> String {

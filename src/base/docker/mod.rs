@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::StatusCode;
+use http::{HeaderName, HeaderValue, StatusCode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -133,6 +133,18 @@ impl Docker {
             Err(error) if error.is_not_found() => Ok(None),
             answer => answer.map(Some),
         }
+    }
+
+    /// Asks the registry of an image for the digest of its tag, without a pull. `login` is a value of `X-Registry-Auth`.
+    pub async fn digest_in_registry(
+        &self,
+        image: &str,
+        login: Option<HeaderValue>,
+    ) -> Result<String, DockerError> {
+        let mut request = Request::get(format!("/distribution/{image}/json"));
+        request.headers.extend(login.map(|it| (HeaderName::from_static("x-registry-auth"), it)));
+        let answer: Value = serde_json::from_slice(&self.call(request).await?)?;
+        Ok(String::deserialize(&answer["Descriptor"]["digest"])?)
     }
 
     pub async fn running_containers(&self) -> Result<Vec<Container>, DockerError> {

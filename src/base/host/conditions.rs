@@ -34,6 +34,9 @@ const DIRECTORIES: [&str; 7] = [
 pub struct Conditions {
     /// File systems that are nearly full.
     pub full_disks: Vec<DiskUse>,
+    /// File systems that will be full within a day, if they keep growing.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub filling_disks: Vec<FillingDisk>,
     /// Recent kills for lack of memory.
     pub oom_kills: Option<OomKills>,
     /// `true` if no NTP client keeps the clock right.
@@ -41,11 +44,14 @@ pub struct Conditions {
 }
 
 impl Conditions {
-    /// Reads the conditions of this machine, without OOM kills: those need an [`OomWatch`]. The call blocks.
+    /// Reads the conditions of this machine, without those that need a history: OOM kills and filling disks. The call blocks.
     pub fn read() -> Self {
-        let uses = DiskUse::of_system().into_iter();
+        // The exact figures would make each look a change.
+        let rounded = |disk| DiskUse { used_bytes: 0, free_bytes: 0, ..disk };
+        let uses = DiskUse::of_system().into_iter().map(rounded);
         Self {
             full_disks: uses.filter(|disk| disk.percent() >= NEARLY_FULL_PERCENT).collect(),
+            filling_disks: Vec::new(),
             oom_kills: None,
             clock_unsynchronized: is_clock_synchronized().is_ok_and(|is| !is),
         }
@@ -66,6 +72,21 @@ pub struct DiskUse {
     /// Used blocks, in percent.
     pub bytes_percent: u8,
     pub inodes_percent: u8,
+    /// Only the machine itself knows these.
+    #[serde(skip)]
+    pub used_bytes: u64,
+    #[serde(skip)]
+    pub free_bytes: u64,
+}
+
+/// Forecast for a file system.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FillingDisk {
+    /// A directory on the file system.
+    pub path: String,
+    /// Hours until it is full, rounded up.
+    pub hours: u32,
 }
 
 impl DiskUse {
@@ -85,9 +106,12 @@ impl DiskUse {
     /// Reads the use of the file system that has `path`.
     pub fn read(path: &Path) -> io::Result<Self> {
         let about = rustix::fs::statvfs(path)?;
+        let used = about.f_blocks.saturating_sub(about.f_bfree);
         Ok(Self {
             path: path.display().to_string(),
-            bytes_percent: percent(about.f_blocks.saturating_sub(about.f_bfree), about.f_bavail),
+            used_bytes: used.saturating_mul(about.f_frsize),
+            free_bytes: about.f_bavail.saturating_mul(about.f_frsize),
+            bytes_percent: percent(used, about.f_bavail),
             inodes_percent: percent(about.f_files.saturating_sub(about.f_ffree), about.f_ffree),
         })
     }
@@ -174,7 +198,7 @@ mod tests {
     fn use_is_rounded_up_and_names_the_scarcer_resource() {
         let uses = [(0, 0), (1, 999), (89, 11), (7, 0), (u64::MAX, u64::MAX)];
         assert_eq!(uses.map(|(used, free)| percent(used, free)), [0, 1, 89, 100, 50]);
-        let disk = DiskUse { path: "/".into(), bytes_percent: 91, inodes_percent: 3 };
+        let disk = DiskUse { path: "/".into(), bytes_percent: 91, ..DiskUse::default() };
         assert_eq!(disk.to_string(), "the disk of / is 91 % full");
         let disk = DiskUse { inodes_percent: 100, ..disk };
         assert_eq!(disk.to_string(), "the disk of / has used 100 % of its inodes");

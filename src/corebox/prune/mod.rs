@@ -242,7 +242,7 @@ mod tests {
         }
 
         fn disk(&self) -> Result<DiskUse> {
-            Ok(DiskUse { path: "/".into(), bytes_percent: self.disk.get(), inodes_percent: 0 })
+            Ok(DiskUse { path: "/".into(), bytes_percent: self.disk.get(), ..DiskUse::default() })
         }
 
         async fn check_registry(&self) -> Result<()> {

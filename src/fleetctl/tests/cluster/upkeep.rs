@@ -86,7 +86,7 @@ async fn daemon_leaves_while_the_store_is_away() {
 #[tokio::test(start_paused = true)]
 async fn full_machine_is_named_and_gets_no_new_instance() {
     let (cluster, nodes) = cluster_of(3).await;
-    let disk = DiskUse { path: "/".into(), bytes_percent: 97, inodes_percent: 1 };
+    let disk = DiskUse { path: "/".into(), bytes_percent: 97, ..DiskUse::default() };
     nodes[0].conditions.send_modify(|conditions| conditions.full_disks = vec![disk.clone()]);
     let is_known = || nodes[2].daemon.api().view().read(|seen| seen.machines()["m1"].is_full());
     cluster.wait("the full disk", is_known).await;
