@@ -18,6 +18,8 @@ use store::Expect;
 
 /// Calls at once, of admins and of all others. Each has two connections and two buffers.
 const CALLS_MAX: usize = 256;
+/// The same for the copies of logs, of which each machine has one that lasts.
+const COPIES_MAX: usize = 2_048;
 
 type Pickup = oneshot::Sender<Box<dyn Io>>;
 
@@ -27,6 +29,7 @@ pub(super) struct Switchboard {
     ringing: Mutex<BTreeMap<String, (String, Pickup)>>,
     of_admins: Arc<Semaphore>,
     of_readers: Arc<Semaphore>,
+    of_copies: Arc<Semaphore>,
 }
 
 /// Call that a machine has answered.
@@ -37,8 +40,9 @@ pub(crate) struct Answered {
 
 impl Default for Switchboard {
     fn default() -> Self {
-        let places = || Arc::new(Semaphore::new(CALLS_MAX));
-        Self { ringing: Mutex::default(), of_admins: places(), of_readers: places() }
+        let [of_admins, of_readers, of_copies] =
+            [CALLS_MAX, CALLS_MAX, COPIES_MAX].map(|count| Arc::new(Semaphore::new(count)));
+        Self { ringing: Mutex::default(), of_admins, of_readers, of_copies }
     }
 }
 
@@ -57,12 +61,15 @@ impl Trust {
         caller: Option<&RoleHolder>,
     ) -> Result<Option<Answered>, Refusal> {
         self.current_keys().await?;
-        let Switchboard { ringing, of_admins, of_readers } = &self.switchboard;
-        let (rank, places) =
-            if caller.is_some() { (Rank::Reader, of_readers) } else { (Rank::Admin, of_admins) };
+        let Switchboard { ringing, of_admins, of_readers, of_copies } = &self.switchboard;
+        let (rank, places, count) = match caller {
+            Some(_) => (Rank::Reader, of_readers, CALLS_MAX),
+            None if topic == Topic::Copy => (Rank::Admin, of_copies, COPIES_MAX),
+            None => (Rank::Admin, of_admins, CALLS_MAX),
+        };
         let place = places.clone().try_acquire_owned();
         let place =
-            place.map_err(|_| Refusal::Transient(format!("it has {CALLS_MAX} calls already")))?;
+            place.map_err(|_| Refusal::Transient(format!("it has {count} calls already")))?;
 
         let machine = if machine == ITSELF { &self.provenance.machine } else { machine };
         let own = self.member.members_published().into_iter().find(|it| it.0 == self.member.id());

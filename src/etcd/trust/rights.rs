@@ -220,7 +220,11 @@ impl Rights<'_> {
     pub(crate) fn read_secret(&self, name: &str) -> Verdict {
         match self.holder.role {
             Role::Admin => Ok(()),
-            Role::Worker => require(self.grant().secrets.contains(name), Denied::NotGranted),
+            Role::Worker => require(
+                self.grant().secrets.contains(name)
+                    || self.document::<Settings>(SETTINGS).shares_secret(name),
+                Denied::NotGranted,
+            ),
             Role::Balancer => {
                 require(name == balancers::SEAL_KEY && self.serves_tls(), Denied::Role)
             }
@@ -231,7 +235,7 @@ impl Rights<'_> {
     /// Checks that the client may call a machine.
     pub(crate) fn call(&self, machine: &str, topic: Topic) -> Verdict {
         match (self.holder.role, topic) {
-            (Role::Admin, _) => Ok(()),
+            (Role::Admin, _) | (Role::ReadOnly, Topic::History) => Ok(()),
             // A worker could answer anything.
             (Role::ReadOnly, Topic::Fleet) if machine == ITSELF => Ok(()),
             (Role::ReadOnly, Topic::Logs) => {

@@ -408,6 +408,16 @@ fn secret_goes_only_to_the_machine_with_its_unit() {
 }
 
 #[test]
+fn worker_reads_the_secret_of_only_the_receiver_of_logs() {
+    let mut site = Site::new(Role::Worker);
+    let entry = |secret| json!({"serial": 1, "value": {"host": "a", "secret": secret}});
+    site.set(SETTINGS, &json!({"ship-logs": entry("receiver"), "notify": entry("webhook")}));
+
+    let results = ["receiver", "webhook"].map(|name| site.rights().read_secret(name));
+    assert_eq!(results, [Ok(()), Err(Denied::NotGranted)]);
+}
+
+#[test]
 fn role_that_deploys_calls_its_member_while_its_setting_has_a_scope() {
     let mut site = Site::new(Role::Deploy);
     let person = |key: &str, is_revoked| {

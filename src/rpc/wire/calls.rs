@@ -25,6 +25,10 @@ pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Topic {
     Logs,
+    /// Use of a machine and its services over time.
+    History,
+    /// The stream by which a member keeps the last logs and the history of another machine.
+    Copy,
     /// Uploads of built images.
     Images,
     /// Commands that a member runs for the role `deploy`.
@@ -73,6 +77,8 @@ impl Topic {
     const fn word(self) -> &'static str {
         match self {
             Self::Logs => "logs",
+            Self::History => "history",
+            Self::Copy => "copy",
             Self::Images => "images",
             Self::Stacks => "stacks",
             Self::Fleet => "fleet",
@@ -89,7 +95,14 @@ impl<'a> CallRoute<'a> {
     pub fn parse(path: &'a str) -> Option<Self> {
         match path.strip_prefix(API)?.split('/').collect::<Vec<_>>()[..] {
             ["calls", machine, word] if machine == ITSELF || is_machine_id(machine) => {
-                let all = [Topic::Logs, Topic::Images, Topic::Stacks, Topic::Fleet];
+                let all = [
+                    Topic::Logs,
+                    Topic::History,
+                    Topic::Copy,
+                    Topic::Images,
+                    Topic::Stacks,
+                    Topic::Fleet,
+                ];
                 let topic = all.into_iter().find(|it| it.word() == word)?;
                 Some(Self::Call { machine, topic })
             }

@@ -14,6 +14,7 @@ pub mod peer_urls;
 pub mod prefixes;
 pub mod recovery;
 pub mod report;
+pub mod requests;
 pub mod scope;
 pub mod semaphore;
 pub mod services;

@@ -15,6 +15,8 @@ pub const VULCAND: &str = "/vulcand";
 pub const FRONTENDS: &str = "/vulcand/frontends";
 /// Directory of its hosts, which have the owner's own certificates.
 pub const HOSTS: &str = "/vulcand/hosts";
+/// Its ports beside the default one.
+pub const LISTENERS: &str = "/vulcand/listeners";
 /// Its account for ACME.
 pub const ISSUERS: &str = "/vulcand/issuers";
 /// Directory of its certificates from ACME.

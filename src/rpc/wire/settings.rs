@@ -61,6 +61,10 @@ pub const HEARTBEAT: Key<SealedUrl> = Key::new("heartbeat");
 pub const DNS: Key<DnsSetting> = Key::new("dns");
 /// Webhook that gets the balancers at each change.
 pub const BALANCER_HOOK: Key<SealedUrl> = Key::new("balancer-hook");
+/// Seconds for which balancers keep their access logs.
+pub const ACCESS_LOG: Key<u64> = Key::new("access-log");
+/// Receiver of all logs. Each machine may read its secret.
+pub const SHIP_LOGS: Key<SealedUrl> = Key::new("ship-logs");
 /// The last copy of the cluster's directory that the owner has confirmed.
 pub const DIRECTORY_COPY: Key<DirectoryCopy> = Key::new("directory-copy");
 
@@ -78,7 +82,9 @@ pub const REVOKED: Key<Vec<String>> = Key::new("revoked");
 const REVOKED_MAX: usize = 1_000;
 
 /// Entries that have an effect on each machine, and on those with the secret.
-const OF_ALL: [&str; 8] = [
+const OF_ALL: [&str; 10] = [
+    ACCESS_LOG.name,
+    SHIP_LOGS.name,
     SSH_KEYS.name,
     UPDATE_SERVER.name,
     UPDATES_PAUSED.name,
@@ -144,6 +150,15 @@ pub struct RebootWindow {
     pub start: String,
     pub length: String,
     pub zone: String,
+}
+
+impl RebootWindow {
+    /// Splits `START/LENGTH[/ZONE]`, without a check.
+    pub fn from_text(text: &str) -> Self {
+        let mut parts = text.splitn(3, '/').map(|part| part.trim().to_owned());
+        let [start, length, zone] = [(); 3].map(|()| parts.next().unwrap_or_default());
+        Self { start, length, zone }
+    }
 }
 
 /// Version for which machines reboot outside of their window too.
@@ -233,7 +248,7 @@ impl Settings {
 
     /// Returns the names of the secrets that its values have.
     pub fn secrets(&self) -> BTreeSet<String> {
-        let of_urls = [NOTIFY, HEARTBEAT, BALANCER_HOOK]
+        let of_urls = [NOTIFY, HEARTBEAT, BALANCER_HOOK, SHIP_LOGS]
             .into_iter()
             .filter_map(|key| Some(self.get(&key)?.secret));
         of_urls
@@ -241,6 +256,11 @@ impl Settings {
             .chain(self.dns().map(|it| it.secret))
             .filter(|name| !name.is_empty())
             .collect()
+    }
+
+    /// Returns `true` for the secret of a setting that has an effect on workers too.
+    pub fn shares_secret(&self, name: &str) -> bool {
+        !name.is_empty() && self.get(&SHIP_LOGS).is_some_and(|own| own.secret == name)
     }
 
     /// Returns the setting [`DNS`], unless it is off.

@@ -62,6 +62,8 @@ pub(super) const TRUST: &[(Call, &[Role])] = &[
 /// the role `deploy` with a scope.
 pub(super) const MACHINE_CALLS: &[(CallRoute<'_>, &[Role])] = &[
     (CallRoute::Call { machine: ITSELF, topic: Topic::Logs }, &[Role::Admin]),
+    (CallRoute::Call { machine: ITSELF, topic: Topic::History }, &[Role::Admin, Role::ReadOnly]),
+    (CallRoute::Call { machine: ITSELF, topic: Topic::Copy }, &[Role::Admin]),
     (CallRoute::Call { machine: ITSELF, topic: Topic::Images }, &[Role::Admin]),
     (CallRoute::Call { machine: ITSELF, topic: Topic::Stacks }, &[Role::Admin]),
     (CallRoute::Call { machine: ITSELF, topic: Topic::Fleet }, &[Role::Admin, Role::ReadOnly]),
