@@ -157,6 +157,9 @@ impl Api {
                 problems if problems.is_empty() => json!({"Status": "ok"}).to_string(),
                 problems => json!({"Status": "ok", "Problems": problems}).to_string(),
             }),
+            (&Method::GET, ["v2", "counts"]) => {
+                Ok(json!(report::counts(&self.proxy.table.read())).to_string())
+            }
             (&Method::GET, ["v2", "serving"]) => {
                 let handshakes = self.prober.results();
                 let (config, table) = (self.follower.config.lock(), self.proxy.table.read());

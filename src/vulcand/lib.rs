@@ -6,7 +6,7 @@
 //!              usage, acme    └─▶ saved  services          └─▶ servers
 //! ```
 //! `wire` has the keys and their JSON. `handshakes` tries what clients get. `relay` has the TCP and UDP ports of services.
-//! `run` puts the parts together.
+//! `complaints` lets fleet judge a deploy by its responses. `run` puts the parts together.
 //!
 //! **Not here:** the language of routes (`base::route`), and the health of services (the crate `fleet`).
 
@@ -14,6 +14,7 @@ mod acme;
 mod api;
 mod certificates;
 pub mod cli;
+mod complaints;
 mod config;
 mod error;
 mod follow;

@@ -1,6 +1,7 @@
 //! The page `/metrics`.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use crate::certificates::Certificates;
 use crate::config::Config;
@@ -24,7 +25,7 @@ impl Samples {
             statuses.into_iter().map(|(code, count)| (format!("{labels},code=\"{code}\""), count)),
         );
         self.network_errors.push((labels.clone(), stats.all.network_errors));
-        self.seconds.push((labels, stats.waited.as_secs_f64()));
+        self.seconds.push((labels, Duration::from_micros(stats.totals.micros).as_secs_f64()));
     }
 
     fn write(self, page: &mut Page, of: &str) {
@@ -69,10 +70,8 @@ pub(crate) fn page(proxy: &Proxy, config: &Config, problems: usize) -> String {
     page.one(Kind::Gauge, "vulcand_connections", help, proxy.connections.get());
     let help = "Requests without a frontend.";
     page.one(Kind::Counter, "vulcand_unrouted_total", help, proxy.unrouted.get());
-    if let Some(log) = &proxy.access_log {
-        let help = "Lines not written.";
-        page.one(Kind::Counter, "vulcand_access_log_lost_total", help, log.lost.get());
-    }
+    let help = "Lines not written.";
+    page.one(Kind::Counter, "vulcand_access_log_lost_total", help, proxy.access_log.lost.get());
     frontends.write(&mut page, "frontend");
     servers.write(&mut page, "server");
     page.family(Kind::Gauge, "vulcand_server_up", "0 if its last attempt has failed.", up);

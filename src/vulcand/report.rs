@@ -1,10 +1,12 @@
 //! Answers to an operator's questions: what is wrong with routes and certificates, and where a request goes. Pure.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 
 use http::request::Parts;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use crate::acme;
 use crate::config::{Checked, Config};
@@ -16,6 +18,7 @@ use base::clock::Timestamp;
 use base::route::Target;
 use rpc::balancers::Https;
 use rpc::wire::report::{FAILURES_MAX, Handshakes, sentence};
+use rpc::wire::requests::Counts;
 
 /// Path of [`Serving`] in the API.
 pub const SERVING_PATH: &str = "/v2/serving";
@@ -28,6 +31,8 @@ pub struct Serving {
     pub handshakes: Option<Handshakes>,
     /// The first refused keys that do not concern TLS.
     pub refusals: Vec<String>,
+    /// The first routes that have been failing a notable share of their requests for some minutes.
+    pub failing_routes: Vec<String>,
 }
 
 /// State of the certificates from ACME, as the store has it.
@@ -190,7 +195,17 @@ pub(crate) fn serving(
             without_https(config, table, now).take(FAILURES_MAX).map(|line| sentence(&line)),
         );
     }
-    Serving { handshakes, refusals }
+
+    let failing =
+        table.frontends.iter().filter(|(_, it)| it.stats.lock().keeps_failing(Instant::now()));
+    let failing_routes = failing.take(FAILURES_MAX).map(|(id, _)| id.clone()).collect();
+    Serving { handshakes, refusals, failing_routes }
+}
+
+/// Returns the responses of each route that has had any.
+pub(crate) fn counts(table: &Table) -> BTreeMap<&str, Counts> {
+    let all = table.frontends.iter().map(|(id, it)| (&**id, it.stats.lock().totals.clone()));
+    all.filter(|(_, counts)| counts.total() > 0).collect()
 }
 
 /// Returns the frontend, the middlewares and the servers that a request gets, with notes.

@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::acme::Acme;
 use crate::api::Api;
+use crate::complaints;
 use crate::config::Source;
 use crate::follow::{Contact, Follower};
 use crate::handshakes::Prober;
@@ -94,14 +95,15 @@ pub(crate) async fn run(
     );
     let usage_keys = world.services.clone().filter(|_| world.id_prefix.is_some());
     let follower = Arc::new(Follower::new(settings.clone()));
-    let access_log = settings.access_log.as_deref().map(AccessLog::new).transpose();
+    let access_log = AccessLog::new(&settings).map_err(StartError::AccessLog)?;
     let proxy = Arc::new(Proxy {
         settings,
         table: follower.table.clone(),
         net: world.net.clone(),
         tasks: Tasks::default(),
         webhooks: HttpClient::new(world.net.clone()),
-        access_log: access_log.map_err(StartError::AccessLog)?.map(Arc::new),
+        access_log: Arc::new(access_log),
+        failed: Notify::new(),
         connections: Gauge::default(),
         unrouted: Counter::default(),
         sockets: Sockets::new(world.net.clone()),
@@ -114,8 +116,12 @@ pub(crate) async fn run(
         keep_house(&follower, &proxy, &tasks);
         if let Some(keys) = usage_keys.clone() {
             let usage = follower.usage.clone();
+            let proxy = proxy.clone();
             let id = id.clone();
-            tasks.spawn_until_stopped("usage", async move { usage.publish(keys, &id).await });
+            tasks.spawn_until_stopped("usage", async move {
+                let complaining = complaints::publish(&proxy, &*keys, &id);
+                tokio::join!(biased; usage.publish(keys.clone(), &id), complaining);
+            });
         }
         if world.id_prefix.is_some() {
             let http = HttpClient::new(world.net.clone()).with_proxies(world.proxies.clone());
@@ -132,9 +138,7 @@ pub(crate) async fn run(
     }
     tasks.drain(STOP_GRACE).await.ok();
     follower.save().await;
-    if let Some(log) = &proxy.access_log {
-        log.flush().await;
-    }
+    proxy.access_log.flush().await;
     if let Some(keys) = usage_keys.filter(|_| !follower.usage.is_empty()) {
         timeout(STORE_TIMEOUT, balancers::set(&*keys, &id, &[])).await.ok();
     }
@@ -227,7 +231,5 @@ fn keep_house(follower: &Follower, proxy: &Proxy, tasks: &Tasks) {
     tasks.spawn_until_stopped("memory", async {
         daemon::return_free_memory(MEMORY_INTERVAL).await;
     });
-    if let Some(log) = proxy.access_log.clone() {
-        tasks.spawn_until_stopped("access log", async move { log.run().await });
-    }
+    tasks.spawn_until_stopped("access log", proxy.access_log.clone().run());
 }

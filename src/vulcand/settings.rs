@@ -47,8 +47,17 @@ pub(crate) struct Settings {
     pub(crate) stop_mark: Option<PathBuf>,
     /// File of the access log; `-` is standard output.
     pub(crate) access_log: Option<PathBuf>,
+    pub(crate) kept_log: Option<KeptLog>,
     /// Log level at the start.
     pub(crate) severity: &'static str,
+}
+
+/// Access log that `corebox logs --access` reads.
+#[derive(Debug, Clone)]
+pub(crate) struct KeptLog {
+    pub(crate) spool: PathBuf,
+    /// File with the seconds for which it keeps a line. It may be missing.
+    pub(crate) setting: PathBuf,
 }
 
 /// Returns the name of a log level, as the API writes it.

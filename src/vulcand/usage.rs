@@ -61,6 +61,12 @@ impl Usage {
     }
 }
 
+impl Use {
+    pub(crate) fn address(&self) -> &str {
+        &self.1
+    }
+}
+
 impl Drop for Use {
     fn drop(&mut self) {
         self.0.0.send_modify(|all| match all.get_mut(&self.1) {

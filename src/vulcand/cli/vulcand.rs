@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use crate::certificates::Wish;
 use crate::error::{Cause, ObjectError};
 use crate::run::{World, run};
-use crate::settings::{self, Settings};
+use crate::settings::{self, KeptLog, Settings};
 use crate::wire::Issuer;
 use crate::wire::seal::SealError;
 use base::cli::applet::Applet;
@@ -35,6 +35,7 @@ use rpc::keys_http::KeysClient;
 use rpc::keys_v3::KeysV3;
 use rpc::v3;
 use rpc::wire::prefixes::VULCAND;
+use rpc::wire::requests::{ACCESS_LOG_SETTING, API_PORT};
 
 const ABOUT: &str = "Load-balance HTTP requests, configured through the store";
 
@@ -42,8 +43,6 @@ const ABOUT: &str = "Load-balance HTTP requests, configured through the store";
 pub const APPLET: Applet =
     Applet { name: "vulcand", about: ABOUT, command: Flags::command, run: main, ..Applet::PLAIN };
 
-/// Default port of the API.
-pub const API_PORT: u16 = 8182;
 /// Id of the issuer of `-acme`, and of `vctl acme` by default.
 pub(super) const ISSUER: &str = "default";
 /// Name of the private key among the credentials of the image's unit.
@@ -318,6 +317,10 @@ impl Flags {
             connections_max: usize::try_from(connections.clamp(16, CONNECTIONS_MAX)).unwrap_or(16),
             saved: folder.map(|folder| folder.join("keys.json")),
             access_log: self.access_log.clone(),
+            kept_log: environment::variable("LOGS_DIRECTORY").map(|logs| KeptLog {
+                spool: Path::new(&logs).join("access"),
+                setting: ACCESS_LOG_SETTING.into(),
+            }),
             severity: self.log_severity,
         })
     }

@@ -158,7 +158,7 @@ impl Breaker {
         if tripped_for.is_some_and(|time| time < self.fallback_time) {
             return None;
         }
-        state.stats.record(outcome);
+        state.stats.record(outcome, outcome.is_failure_of_route());
         if state.checked_at.is_some_and(|at| now - at < self.check_period) {
             return None;
         }

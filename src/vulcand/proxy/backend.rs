@@ -182,6 +182,9 @@ impl Drop for Overdue<'_> {
 pub(crate) struct Server {
     pub(crate) id: String,
     pub(crate) endpoint: Endpoint,
+    /// The same as a text.
+    pub(super) url: String,
+    pub(crate) added_at: Instant,
     pub(crate) transport: Arc<Transport>,
     pub(crate) health: Mutex<Health>,
     /// Its own name, for `Host`.
@@ -204,6 +207,8 @@ impl Server {
         let health = Mutex::default();
         Self {
             id: id.to_owned(),
+            url: endpoint.to_string(),
+            added_at: Instant::now(),
             tag: hex::encode(&Sha256::digest(endpoint.to_string())[..8]),
             endpoint,
             transport,
@@ -236,7 +241,7 @@ impl Server {
 
     pub(super) fn record(&self, outcome: &Outcome) {
         let mut health = self.health.lock();
-        health.stats.record(outcome);
+        health.stats.record(outcome, outcome.is_failure_of_server());
         if !outcome.is_network_error {
             health.answered_at = Some(outcome.at);
             health.is_lost = false;
@@ -287,6 +292,11 @@ impl Server {
 
     pub(super) const fn is_of_service(&self) -> bool {
         self.used.is_some()
+    }
+
+    /// Returns the address by which fleet knows an instance of a service.
+    pub(crate) fn listed_address(&self) -> Option<&str> {
+        self.used.as_ref().map(Use::address)
     }
 
     /// Returns the time for which its machine has been lost, if a probe has shown that after `since`.

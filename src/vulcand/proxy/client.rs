@@ -106,7 +106,7 @@ pub(super) struct Running {
     /// `true` if a stop waits for it.
     delays_stop: bool,
     pub(super) slots: Vec<Slot>,
-    pub(super) line: Option<Box<Line>>,
+    pub(super) line: Option<Line>,
 }
 
 impl Running {
@@ -136,8 +136,8 @@ impl Drop for Running {
         self.detach();
         self.client.activity.has_moved.store(true, Relaxed);
         self.client.activity.requests.fetch_sub(1, Relaxed);
-        if let (Some(log), Some(line)) = (&self.client.proxy().access_log, self.line.take()) {
-            log.add(line, self.began.elapsed());
+        if let Some(line) = &self.line {
+            self.client.proxy().access_log.add(line, self.began.elapsed());
         }
     }
 }

@@ -40,7 +40,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 
 pub(crate) use access_log::AccessLog;
 pub(crate) use answer::Answer;
@@ -72,7 +72,9 @@ pub(crate) struct Proxy {
     /// Owner of the connections.
     pub(crate) tasks: Tasks,
     pub(crate) webhooks: HttpClient,
-    pub(crate) access_log: Option<Arc<AccessLog>>,
+    pub(crate) access_log: Arc<AccessLog>,
+    /// Gets each failure of a request.
+    pub(crate) failed: Notify,
     pub(crate) connections: Gauge,
     /// Requests that have reached no frontend.
     pub(crate) unrouted: Counter,

@@ -18,6 +18,7 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
+use crate::proxy::access_log::Field;
 use crate::proxy::client::Running;
 use crate::proxy::forward::Forwarded;
 use crate::proxy::gzip::{self, Gzip, Wish};
@@ -81,7 +82,7 @@ pub(super) fn of_server(
     let status = response.status();
     if let Some(line) = &mut running.line {
         line.status = status.as_u16();
-        line.server = server.endpoint.to_string();
+        line.set(Field::Server, &server.url);
     }
     // For a response of HTTP/1.1, hyper promises `keep-alive`, also where only the end of the connection ends the body.
     let must_close =

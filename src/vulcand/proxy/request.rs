@@ -8,7 +8,7 @@ use hyper::body::Incoming;
 use tokio::time::Instant;
 
 use crate::middleware::Webhook;
-use crate::proxy::access_log::Line;
+use crate::proxy::access_log::{Field, Line};
 use crate::proxy::answer::Blame;
 use crate::proxy::client::{Client, Running};
 use crate::proxy::forward::{Forwarded, forward};
@@ -28,7 +28,7 @@ pub(super) async fn respond(
     if let Some(answer) = admission::probe(&head, &running.client) {
         return Ok(reply::own(answer, form, running));
     }
-    if running.client.proxy().access_log.is_some() {
+    if running.client.proxy().access_log.is_on() {
         running.line = Some(Line::of(&head, &running.client.address));
     }
     let had_length = running.had_length && head.version != Version::HTTP_2;
@@ -43,7 +43,7 @@ pub(super) async fn respond(
     let upgrade = head.extensions.remove().filter(|_| upgrades);
     let frontend = &found.frontend;
     if let Some(line) = &mut running.line {
-        line.frontend.clone_from(&frontend.policy.id);
+        line.set(Field::Route, &frontend.policy.id);
     }
     let session = Session::of(&head, &running.client, &found);
     let wish = frontend.policy.compresses.then(|| gzip::Wish::of(&head));
@@ -125,13 +125,17 @@ fn record(
             "request failed"
         );
         if let Some(line) = &mut running.line {
-            (line.server, line.error) = (server.clone(), why.clone());
+            line.set(Field::Server, server);
+            line.set(Field::Error, why);
         }
     }
     let is_network_error = was_forwarded && result.is_err() && status.is_server_error();
     let outcome =
         Outcome { status: status.as_u16(), is_network_error, latency: at - running.began, at };
-    frontend.stats.lock().record(&outcome);
+    frontend.stats.lock().record(&outcome, outcome.is_failure_of_route());
+    if outcome.is_failure_of_server() {
+        running.client.proxy().failed.notify_one();
+    }
     for webhook in
         frontend.stages.iter().filter(|_| was_forwarded).filter_map(|stage| stage.after(&outcome))
     {

@@ -95,7 +95,7 @@ async fn balancer_with_another_seal_key_names_the_keys_that_it_refuses() {
     rig.stop().await;
     rig.start(sealing("2")).await;
 
-    let Serving { handshakes, refusals } = rig.serving().await;
+    let Serving { handshakes, refusals, .. } = rig.serving().await;
     let failures = handshakes.unwrap().failures;
     assert!(
         failures[0].starts_with("vulcand refuses /vulcand/hosts/shop.example/host: "),

@@ -7,6 +7,7 @@ mod handshakes;
 mod plain_text;
 mod protocols;
 mod recording;
+mod requests;
 mod routing;
 mod sites;
 
@@ -116,6 +117,7 @@ pub(crate) fn settings() -> Settings {
         saved: None,
         stop_mark: None,
         access_log: None,
+        kept_log: None,
         severity: "INFO",
     }
 }

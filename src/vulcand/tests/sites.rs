@@ -19,11 +19,11 @@ use crate::settings::Settings;
 use base::net::{Address, Net as _};
 use rpc::balancers::{LEAVING, PROBE_HOST, SERVING};
 
-const NEAR: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
+pub(super) const NEAR: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
 impl Rig {
     /// Deploys the service `web` for the host `h`, with further settings.
-    async fn deploy(&self, mut frontend: Value, instances: &[(IpAddr, u16)]) {
+    pub(super) async fn deploy(&self, mut frontend: Value, instances: &[(IpAddr, u16)]) {
         frontend["route"] = "Host(`h`)".into();
         self.put("/_coreos.com/fleet/_routes/web", &frontend.to_string()).await;
         frontend.as_object_mut().unwrap().remove("downPage");

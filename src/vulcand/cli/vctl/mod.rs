@@ -22,7 +22,7 @@ use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::vctl::subjects::{Flag, KEY_PAIR, SUBJECTS, Subject};
-use crate::cli::vulcand::{API_PORT, ISSUER, api_in_process};
+use crate::cli::vulcand::{ISSUER, api_in_process};
 use crate::error::Cause;
 use crate::wire::seal::{SealError, SealKey};
 use crate::wire::{Key, KeyPair, Kind, json};
@@ -36,6 +36,7 @@ use base::http::client::{HttpClient, HttpError, Request};
 use base::net::TokioNet;
 use base::net::tls::certified_key;
 use base::url::{Origin, Url};
+use rpc::wire::requests::API_PORT;
 
 const ABOUT: &str = "Show and change the routes of vulcand";
 /// Timeout for a call. vulcand may try several members of the store.
