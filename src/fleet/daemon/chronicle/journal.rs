@@ -18,6 +18,8 @@ const ALL: Rate = Rate { burst: 100, spacing: Duration::from_secs(10) };
 const UNITS: Rate = Rate { burst: ALL.burst / 2, ..ALL };
 /// Rate of one machine or unit, so that one that flaps does not silence the others.
 const EACH: Rate = Rate { burst: 12, spacing: Duration::from_mins(5) };
+/// Rate of the events that count the omitted ones. A burst would give each of those one.
+const OMISSIONS: Rate = Rate { burst: 1, ..EACH };
 
 #[derive(Debug, Clone, Copy)]
 struct Rate {
@@ -50,11 +52,22 @@ pub(super) struct Journal {
     sources: BTreeMap<String, Instant>,
     /// Number of events over the limit that no event has mentioned.
     omitted: u64,
+    /// Subject of the last of them.
+    last_omitted: String,
 }
 
 impl Journal {
     pub(super) fn new(keys: Arc<dyn Keys>, folder: String, clock: Arc<dyn Clock>) -> Self {
-        Self { keys, folder, clock, number: 0, paid_at: None, sources: BTreeMap::new(), omitted: 0 }
+        Self {
+            keys,
+            folder,
+            clock,
+            number: 0,
+            paid_at: None,
+            sources: BTreeMap::new(),
+            omitted: 0,
+            last_omitted: String::new(),
+        }
     }
 
     /// Finds the end of the ring, which another leader may have moved.
@@ -71,14 +84,17 @@ impl Journal {
             return self.write(event).await;
         }
         self.omitted += 1;
+        self.last_omitted = event.subject;
         Ok(())
     }
 
     /// Writes the number of omitted events, as soon as the limit allows.
     pub(super) async fn tell_omissions(&mut self) -> WriteResult {
         if self.omitted > 0 && self.admits("", "events") {
-            let text =
-                format!("are left out, since too many came at once: at least {}", self.omitted);
+            let text = format!(
+                "about {} or others are left out, since too many came: at least {}",
+                self.last_omitted, self.omitted
+            );
             self.write(Event::new("events", "further events", &text)).await?;
             self.omitted = 0;
         }
@@ -91,7 +107,8 @@ impl Journal {
         let Some(paid_at) = shared.charge(self.paid_at) else { return false };
         // Only an admin can change a service.
         if kind != "service" {
-            let Some(own) = EACH.charge(self.sources.get(source).copied()) else { return false };
+            let each = if kind == "events" { OMISSIONS } else { EACH };
+            let Some(own) = each.charge(self.sources.get(source).copied()) else { return false };
             self.sources.retain(|_, at| *at > Instant::now());
             self.sources.insert(source.to_owned(), own);
         }
@@ -128,6 +145,11 @@ mod tests {
             journal.add(&number.min(70).to_string(), Event::new(kind, "a", "b")).await.unwrap();
         }
         tokio::time::advance(ALL.spacing * 13).await;
+        journal.tell_omissions().await.unwrap();
+
+        // The next one waits for its turn.
+        tokio::time::advance(ALL.spacing * 2).await;
+        journal.add("70", Event::new("machine", "a", "b")).await.unwrap();
         journal.tell_omissions().await.unwrap();
         let events = stored(&journal).await;
         assert_eq!((events.len(), &*events[50].kind), (50 + 12 + 1, "machine"));
