@@ -184,7 +184,7 @@ async fn fleet(
         layout.address(number).to_string(),
     );
     context.store_net = Some(net);
-    context.vitals = named(vitals::follow(systemd, tasks), layout::name(number), tasks);
+    context.vitals = named(vitals::follow(systemd, None, tasks), layout::name(number), tasks);
     // No commands are sent: a local node only has its power switch.
     let (_sender, commands) = mpsc::channel(1);
     let config = fleet_config(layout, number);

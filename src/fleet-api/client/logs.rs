@@ -13,7 +13,7 @@ use tokio::io::{AsyncWriteExt as _, BufReader};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 
-use crate::wire::logs::{ALIVE_INTERVAL, Line, Query, Reply, plain, read_line};
+use crate::wire::logs::{ALIVE_INTERVAL, Line, Query, Reply, plain, read_line, send};
 use base::clock::{Clock as _, SystemClock};
 use base::net::Io;
 use rpc::calls::{CallError, Caller};
@@ -28,14 +28,51 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const MISSED_LINES_MAX: u32 = 10_000;
 /// Lines between the machines and the reader.
 const QUEUED_MAX: usize = 64;
+/// Different lines of one time that are compared.
+const REPEATS_MAX: usize = 4_096;
 
 /// Machines and units whose lines are wanted now.
 #[derive(Debug, Clone, Default)]
 pub struct Sources {
-    /// Names by their ids.
-    pub machines: BTreeMap<String, String>,
+    /// By their ids.
+    pub machines: BTreeMap<String, Source>,
     /// Units beside those of the query, such as a stack's new services.
     pub units: Vec<String>,
+}
+
+/// Machine that can be asked.
+#[derive(Debug, Clone, Default)]
+pub struct Source {
+    pub name: String,
+    /// `true` if it runs one of the wanted units.
+    pub has_instance: bool,
+    /// `true` for a member, which has copies of other machines' lines. No other one may speak for those.
+    pub keeps_copies: bool,
+}
+
+/// Lines of one time that were passed on. A machine's journal and the copies of it may have the same ones.
+#[derive(Debug, Default)]
+struct Repeats {
+    time: u64,
+    /// For a machine, a unit and a text: how often each connection has brought it.
+    counts: BTreeMap<[String; 3], BTreeMap<String, usize>>,
+}
+
+impl Repeats {
+    /// Returns `false` for a line that another connection has brought.
+    fn is_new(&mut self, tap: &str, line: &Line) -> bool {
+        if self.time != line.time || self.counts.len() >= REPEATS_MAX {
+            *self = Self { time: line.time, counts: BTreeMap::new() };
+        }
+
+        let machine = line.origin.as_ref().map_or(tap, |origin| &origin.id);
+        let counts = self.counts.entry([machine, &line.unit, &line.text].map(str::to_owned));
+        let counts = counts.or_default();
+        let passed = counts.values().max().copied().unwrap_or(0);
+        let own = counts.entry(tap.to_owned()).or_default();
+        *own += 1;
+        *own > passed
+    }
 }
 
 /// Place in the journal of a machine. All lines of one write have the same time.
@@ -68,19 +105,18 @@ pub enum LogNews {
 
 /// Connection to one machine.
 struct Tap {
-    name: String,
+    source: Source,
     reader: BufReader<Box<dyn Io>>,
     seen: Position,
     /// Number of the lines with the time of `seen` that an earlier connection has brought.
     repeated: usize,
 }
 
-/// Chooses among machines, each with its id, its name and `true` if it has an instance. Former instances may have been
-/// on any machine.
-pub fn machines(all: impl Iterator<Item = (String, String, bool)>) -> BTreeMap<String, String> {
+/// Chooses among machines by their ids. Former instances may have been on any machine.
+pub fn machines(all: impl Iterator<Item = (String, Source)>) -> BTreeMap<String, Source> {
     let mut all: Vec<_> = all.collect();
-    all.sort_by_key(|(_, _, has_instance)| !has_instance);
-    all.into_iter().take(MACHINES_MAX).map(|(id, name, _)| (id, name)).collect()
+    all.sort_by_key(|(_, source)| (!source.keeps_copies, !source.has_instance));
+    all.into_iter().take(MACHINES_MAX).collect()
 }
 
 /// Returns the lines of a query. While it follows, `sources` may change.
@@ -106,17 +142,17 @@ impl Reader {
     async fn run(self) {
         let began = SystemClock.now().as_nanos() / 1_000;
         let first = self.sources.borrow().machines.clone();
-        let opened = join_all(
-            first.iter().map(|(id, name)| self.open(id, name, &self.query, Position::default())),
-        )
-        .await;
+        let calls = join_all(first.keys().map(|id| self.caller.call(id, Topic::Logs))).await;
+        let answering = first.keys().zip(&calls).filter(|(_, call)| call.is_ok());
+        let answering = Some(answering.map(|(id, _)| id.clone()).collect());
+        let query = Query { answering, ..self.query.clone() };
 
         let mut taps = BTreeMap::new();
-        for ((id, name), tap) in first.iter().zip(opened) {
-            match tap {
+        for ((id, source), call) in first.iter().zip(calls) {
+            match Tap::open(call, source, &query, Position::default()).await {
                 Ok(tap) => drop(taps.insert(id.clone(), tap)),
                 Err(CallError::Refused(why)) => return self.tell(LogNews::Refused { why }).await,
-                Err(error) => self.gap(name, error.to_string()).await,
+                Err(error) => self.gap(&source.name, error.to_string()).await,
             }
         }
 
@@ -135,47 +171,30 @@ impl Reader {
         self.tell(LogNews::Gap { machine: machine.to_owned(), why }).await;
     }
 
-    async fn open(
-        &self,
-        id: &str,
-        name: &str,
-        query: &Query,
-        seen: Position,
-    ) -> Result<Tap, CallError> {
-        let mut io = self.caller.call(id, Topic::Logs).await?;
-        let line = format!("{}\n", serde_json::json!(query));
-        let sent = async { io.write_all(line.as_bytes()).await.and(io.flush().await) };
-        match timeout(SILENCE_MAX, sent).await {
-            Ok(Ok(())) => Ok(Tap {
-                name: name.to_owned(),
-                reader: BufReader::new(io),
-                seen,
-                repeated: seen.count,
-            }),
-            Ok(Err(_)) | Err(_) => Err(CallError::Silent),
-        }
-    }
-
     /// Passes on the earlier lines of all machines, and removes the connections that fail.
     async fn merge(&self, taps: &mut BTreeMap<String, Tap>) {
         let (mut heads, mut last) = (BTreeMap::new(), VecDeque::new());
         let mut due: Vec<_> = taps.keys().cloned().collect();
+        let mut repeats = Repeats::default();
         loop {
             for id in std::mem::take(&mut due) {
                 let Some(tap) = taps.get_mut(&id) else { continue };
                 match tap.next().await {
-                    Ok(Some(line)) => drop(heads.insert((line.time, id), tap.news(line))),
+                    Ok(Some(line)) => drop(heads.insert((line.time, id), line)),
                     Ok(None) => {}
                     Err(why) => {
-                        self.gap(&tap.name, why).await;
+                        self.gap(&tap.source.name, why).await;
                         taps.remove(&id);
                     }
                 }
             }
 
             let Some(((_, id), line)) = heads.pop_first() else { break };
+            let is_new = line.request.is_some() || repeats.is_new(&id, &line);
+            let line = taps[&id].news(line);
             due.push(id);
             match self.query.lines {
+                _ if !is_new => {}
                 None => self.tell(line).await,
                 Some(count) => {
                     last.push_back(line);
@@ -204,7 +223,7 @@ impl Reader {
             units.retain(|unit| !groups.iter().any(|group| group.contains(unit)));
             groups.extend(Some(units).filter(|new| !new.is_empty()));
 
-            for (id, name) in &machines {
+            for (id, source) in &machines {
                 for (number, units) in groups.iter().enumerate() {
                     let share = (id.clone(), number);
                     if !followed.insert(share.clone()) {
@@ -215,7 +234,7 @@ impl Reader {
                     let seen = seen.unwrap_or(Position { time: began, count: 0 });
                     running.push(self.follow(
                         share,
-                        (name.clone(), units.clone()),
+                        (source.clone(), units.clone()),
                         tap,
                         seen,
                         is_told,
@@ -240,17 +259,19 @@ impl Reader {
     async fn follow(
         &self,
         share: Share,
-        (name, units): (String, Vec<String>),
+        (source, units): (Source, Vec<String>),
         mut tap: Option<Tap>,
         mut seen: Position,
         mut is_told: bool,
     ) -> Result<(Share, Position), String> {
-        let mut missed = Query { units, lines: Some(MISSED_LINES_MAX), since: None, follows: true };
+        let mut missed = Query { units, lines: Some(MISSED_LINES_MAX), ..self.query.clone() };
         while self.sources.borrow().machines.contains_key(&share.0) {
             missed.since = Some(seen.time);
-            let opened = match tap.take() {
-                Some(tap) => Ok(tap),
-                None => self.open(&share.0, &name, &missed, seen).await,
+            let opened = if let Some(tap) = tap.take() {
+                Ok(tap)
+            } else {
+                let call = self.caller.call(&share.0, Topic::Logs).await;
+                Tap::open(call, &source, &missed, seen).await
             };
 
             let why = match opened {
@@ -267,7 +288,7 @@ impl Reader {
                 },
             };
             if !std::mem::replace(&mut is_told, true) {
-                self.gap(&name, why).await;
+                self.gap(&source.name, why).await;
             }
             sleep(RETRY_DELAY).await;
         }
@@ -276,6 +297,18 @@ impl Reader {
 }
 
 impl Tap {
+    async fn open(
+        call: Result<Box<dyn Io>, CallError>,
+        source: &Source,
+        query: &Query,
+        seen: Position,
+    ) -> Result<Self, CallError> {
+        let mut io = call?;
+        let sent = async { send(&mut io, query, SILENCE_MAX).await.and(io.flush().await) };
+        timeout(SILENCE_MAX, sent).await.ok().and_then(Result::ok).ok_or(CallError::Silent)?;
+        Ok(Self { source: source.clone(), reader: BufReader::new(io), seen, repeated: seen.count })
+    }
+
     /// Returns the next line, or `None` after the last of the earlier ones.
     async fn next(&mut self) -> Result<Option<Line>, String> {
         loop {
@@ -286,17 +319,16 @@ impl Tap {
             };
 
             match serde_json::from_slice(&line) {
+                Ok(Reply::Line(line)) if line.origin.is_some() && self.source.keeps_copies => {
+                    return Ok(Some(tamed(line)));
+                }
                 Ok(Reply::Line(line)) if line.time == self.seen.time && self.repeated > 0 => {
                     self.repeated -= 1;
                 }
                 Ok(Reply::Line(line)) => {
                     self.reach(line.time);
                     self.seen.count += usize::from(line.time == self.seen.time);
-                    return Ok(Some(Line {
-                        unit: sentence(&line.unit),
-                        text: plain(&line.text),
-                        ..line
-                    }));
+                    return Ok(Some(tamed(Line { origin: None, ..line })));
                 }
                 Ok(Reply::Present(time)) => {
                     self.reach(time);
@@ -315,9 +347,17 @@ impl Tap {
         }
     }
 
-    fn news(&self, line: Line) -> LogNews {
-        LogNews::Line { machine: self.name.clone(), line }
+    fn news(&self, mut line: Line) -> LogNews {
+        let of_copy = line.origin.take().map(|origin| sentence(&origin.name));
+        LogNews::Line { machine: of_copy.unwrap_or_else(|| self.source.name.clone()), line }
     }
+}
+
+fn tamed(mut line: Line) -> Line {
+    for text in line.request.iter_mut().flat_map(|request| request.texts()) {
+        *text = plain(text);
+    }
+    Line { unit: sentence(&line.unit), text: plain(&line.text), ..line }
 }
 
 #[cfg(test)]
@@ -327,6 +367,7 @@ mod tests {
     use tokio::io::AsyncBufReadExt as _;
 
     use super::*;
+    use crate::wire::logs::Origin;
     use base::net::{Address, MemoryNet, Net as _};
 
     /// Returns the first news from the machines `a` and `b`. A member answers each call with the lines that `script` gives
@@ -350,13 +391,17 @@ mod tests {
                 io.write_all(format!("{}\n", serde_json::json!(reply)).as_bytes()).await.unwrap();
             }
         };
+        let calls = stream::unfold(&mut incoming, async |incoming| {
+            Some((incoming.accept().await.unwrap().0, incoming))
+        });
         let member = async {
-            loop {
-                serve(incoming.accept().await.unwrap().0).await;
-            }
+            calls.for_each_concurrent(None, |io| serve(io)).await;
+            unreachable!()
         };
 
-        let machines = ["a", "b"].map(|id| (id.to_owned(), id.to_owned())).into();
+        let source =
+            |id: &str| Source { name: id.into(), keeps_copies: id == "a", has_instance: false };
+        let machines = ["a", "b"].map(|id| (id.to_owned(), source(id))).into();
         let (_sender, sources) = watch::channel(Sources { machines, units: vec!["new".into()] });
         let caller = Caller::new(net.clone(), vec!["http://127.0.0.1:1".parse().unwrap()]);
         let texts = read(caller, query, sources).filter_map(async |news| match news {
@@ -382,6 +427,27 @@ mod tests {
         };
         let query = Query { lines: Some(4), ..Query::default() };
         assert_eq!(heard(query, 9, script).await, ["b2", "a3", r"a\u{7}", "b5"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn copy_adds_only_the_lines_that_a_journal_lacks() {
+        let script = |machine, _: &Query| {
+            let of = |id: &str, time, text: &str| {
+                let origin = Some(Origin { id: id.into(), name: id.into() });
+                Reply::Line(Line { time, text: text.into(), origin, ..Line::default() })
+            };
+            let lines = match machine {
+                'a' => {
+                    vec![of("b", 1, "x"), of("b", 1, "x"), of("b", 2, "last"), of("c", 3, "lost")]
+                }
+                _ => vec![line(1, "x"), line(1, "x"), of("a", 4, "forged")],
+            };
+            lines.into_iter().chain([Reply::Present(9)]).collect()
+        };
+        assert_eq!(
+            heard(Query::default(), 9, script).await,
+            ["bx", "bx", "blast", "clost", "bforged"]
+        );
     }
 
     #[tokio::test(start_paused = true)]

@@ -5,9 +5,11 @@
 //! **Not here:** retries, except while a daemon of a large cluster reads the registry, and those of a patient client.
 
 pub mod drain;
+pub mod history;
 pub mod holdings;
 pub mod logs;
 mod stacks;
+pub mod timeline;
 pub mod turns;
 
 use std::io;

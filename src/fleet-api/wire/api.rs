@@ -118,6 +118,12 @@ pub struct Machine {
     /// `true` if it knows `HTTPS=`, and the other keys for sites that 0.3.0 lacks.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub knows_sites: bool,
+    /// `true` if it has a history, an access log, and filters for its logs.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_history: bool,
+    /// `true` if it keeps copies of other machines' logs.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_copies: bool,
     /// Empty if it has none, or the client has not asked for [`REPORTS`].
     #[serde(skip_serializing_if = "String::is_empty")]
     pub hostname: String,

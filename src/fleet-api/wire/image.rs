@@ -25,6 +25,9 @@ const DIGEST_DIGITS: usize = 64;
 pub struct Pin {
     /// `REPOSITORY@sha256:DIGITS`; empty for an image that no registry has, which runs by its tag.
     pub reference: String,
+    /// Digits of a later digest of its tag that has turned out to have the same bytes; empty if there is none.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub alias: String,
     /// Paths of its `VOLUME`s.
     pub volumes: BTreeSet<String>,
     /// `true` if it has a `HEALTHCHECK`.
@@ -34,6 +37,13 @@ pub struct Pin {
     /// Number of the words behind the image that are a part of the service's `entrypoint`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub entry_words: Option<usize>,
+}
+
+impl Pin {
+    /// Returns `true` if the digest with these digits is known to be this image.
+    pub fn has(&self, digits: &str) -> bool {
+        digest_of(&self.reference) == Some(digits) || self.alias == digits
+    }
 }
 
 /// Request to record an image.

@@ -1,7 +1,8 @@
 //! Login of a container registry. It is a secret with the content of Docker's `config.json`.
 
 use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE};
+use http::HeaderValue;
 use serde_json::{Map, Value, json};
 
 use base::docker::image_name::{HUB, registry_host};
@@ -20,6 +21,19 @@ pub fn secret_value(registry: &str, user: &str, password: &str) -> String {
     // Docker knows its default registry by this name alone.
     let host = if host == HUB { format!("https://index.{HUB}/v1/") } else { host };
     json!({"auths": {host: {"auth": STANDARD.encode(format!("{user}:{password}"))}}}).to_string()
+}
+
+/// Returns such a value as Docker's API takes it, in the header `X-Registry-Auth`.
+pub fn header(value: &[u8]) -> Option<HeaderValue> {
+    let config: Value = serde_json::from_slice(value).ok()?;
+    let (server, login) = config["auths"].as_object()?.iter().next()?;
+    let pair = String::from_utf8(STANDARD.decode(login["auth"].as_str()?).ok()?).ok()?;
+    let (user, password) = pair.split_once(':')?;
+
+    let fields = json!({"username": user, "password": password, "serveraddress": server});
+    let mut header = HeaderValue::try_from(URL_SAFE.encode(fields.to_string())).ok()?;
+    header.set_sensitive(true);
+    Some(header)
 }
 
 /// Joins the values of several such secrets.

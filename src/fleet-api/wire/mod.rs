@@ -6,8 +6,8 @@
 //!      ├─▶ registry: keys and values under `/_coreos.com/fleet/` in the store
 //!      └─▶ api: JSON for `fleetctl` and other HTTP clients
 //! ```
-//! These formats are compatible with fleet 1.0.0. `built`, `copies`, `data`, `events`, `guards`, `image`, `isolation`, `lock`,
-//! `login`, `logs`, `vitals`, `words` and those about services and stacks are CoreBox's own.
+//! These formats are compatible with fleet 1.0.0. `built`, `copies`, `data`, `events`, `guards`, `history`, `image`, `isolation`,
+//! `lock`, `log_copies`, `login`, `logs`, `outdated`, `vitals`, `words` and those about services and stacks are CoreBox's own.
 //!
 //! **Not here:** decisions and I/O; the crate `fleet` has them.
 
@@ -19,13 +19,16 @@ pub mod copies;
 pub mod data;
 pub mod events;
 pub mod guards;
+pub mod history;
 pub mod image;
 pub mod isolation;
 pub mod lock;
+pub mod log_copies;
 pub mod login;
 pub mod logs;
 pub mod names;
 pub mod one_off;
+pub mod outdated;
 pub mod pace;
 pub mod redirects;
 pub mod registry;

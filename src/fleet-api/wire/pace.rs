@@ -9,6 +9,7 @@ use crate::wire::service::{BadOption, TIME_MAX, time};
 pub const PARALLELISM_KEY: &str = "X-UpdateParallelism";
 pub const DELAY_KEY: &str = "X-UpdateDelay";
 pub const MONITOR_KEY: &str = "X-UpdateMonitor";
+pub const ERRORS_KEY: &str = "X-UpdateAllowErrors";
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Pace {
@@ -18,6 +19,8 @@ pub struct Pace {
     pub delay: Duration,
     /// Time after the last batch in which a failure still ends the update.
     pub monitor: Duration,
+    /// `true` if the new version may answer with more 5xx than the old one.
+    pub allows_errors: bool,
 }
 
 impl Pace {
@@ -37,7 +40,10 @@ impl Pace {
             Ok(count) => Ok(count),
             Err(_) => Err(bad(PARALLELISM_KEY, text, "a number, or 0 for all instances")),
         });
+        let allows_errors = value(ERRORS_KEY)
+            .map(|text| text.parse().map_err(|_| bad(ERRORS_KEY, text, "`true` or `false`")));
         Ok(Self {
+            allows_errors: allows_errors.transpose()?.unwrap_or_default(),
             parallelism: parallelism.transpose()?,
             delay: time_of(DELAY_KEY)?.unwrap_or_default(),
             monitor: time_of(MONITOR_KEY)?.unwrap_or_default(),
@@ -47,7 +53,8 @@ impl Pace {
 
 /// Returns a file without these keys.
 pub fn without(file: &UnitFile) -> UnitFile {
-    file.without("Unit", PARALLELISM_KEY).without("Unit", DELAY_KEY).without("Unit", MONITOR_KEY)
+    let keys = [PARALLELISM_KEY, DELAY_KEY, MONITOR_KEY, ERRORS_KEY];
+    keys.into_iter().fold(file.clone(), |file, key| file.without("Unit", key))
 }
 
 #[cfg(test)]

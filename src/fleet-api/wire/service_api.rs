@@ -13,6 +13,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::wire::image::Pin;
+use crate::wire::registry::Starts;
 use crate::wire::service_record::{Hold, Runs, Version};
 use crate::wire::unit_file::{UnitFile, UnitOption};
 
@@ -195,6 +196,8 @@ pub struct Instance {
     pub condition: Condition,
     /// Last failure.
     pub failure: String,
+    #[serde(flatten)]
+    pub starts: Starts,
 }
 
 /// Condition of a unit, the best first.

@@ -109,6 +109,9 @@ pub struct Rollout {
     /// `true` once an instance of the version has become healthy. A leader of 0.3.0 drops it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_proven: bool,
+    /// `true` for a rollback, whatever the number of its version. A leader of 0.3.0 drops it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub goes_back: bool,
 }
 
 /// Point at which a deploy waits.

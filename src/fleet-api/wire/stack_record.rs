@@ -211,6 +211,18 @@ impl StackRecord {
         self.rollout.as_ref().and(self.releases.last())
     }
 
+    /// Returns some words about one of its releases. `runs` are those for the stable one.
+    pub fn state_of(&self, release: &StackRelease, runs: &str) -> String {
+        let is_under_way = self.next().is_some_and(|next| next.number == release.number);
+        match (&*release.failure, is_under_way) {
+            ("", true) => "is being deployed".to_owned(),
+            ("", false) if self.stable == Some(release.number) => runs.to_owned(),
+            ("", false) => "was replaced".to_owned(),
+            (failure, true) => format!("is being undone: {failure}"),
+            (failure, false) => format!("has failed: {failure}"),
+        }
+    }
+
     /// Adds a release, and returns its number.
     pub fn add(&mut self, release: StackRelease) -> u32 {
         let number = self.releases.last().map_or(1, |last| last.number + 1);

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 /// Units of the system's daemons, without `.service`.
-pub const DAEMONS: [&str; 14] = [
+pub const DAEMONS: [&str; 15] = [
     "containerd",
     "corebox-backup",
     "corebox-deploy",
     "corebox-dns",
+    "corebox-log-shipper",
     "corebox-trust",
     "docker",
     "etcd",

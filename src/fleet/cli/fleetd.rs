@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cli::{fence, isolation, keeper};
 use crate::daemon::agent::vitals;
 use crate::daemon::config::{self, Config, ConfigError};
+use crate::daemon::history::History;
 use crate::daemon::run::{self, Context, ControlMessage, FLEET_VERSION};
 use crate::daemon::services::checks::LocalChecker;
 use crate::daemon::services::{dns, steady};
@@ -25,6 +26,7 @@ use base::clock::{Clock as _, SystemClock};
 use base::exit::{Exit, Hint, chain, report};
 use base::host::conditions::{Conditions, OomWatch, oom_kills_since_boot};
 use base::host::{Host as _, Linux};
+use base::http::client::HttpClient;
 use base::net::{Address, Incoming, Net, TokioNet};
 use base::systemd::dbus::Dial;
 use base::systemd::{DbusSystemd, Systemd};
@@ -195,14 +197,17 @@ async fn serve(
     let machine_id = host.machine_id().map_err(|source| StartError::MachineId { source })?;
     let systemd = systemd(&config, &tasks);
     let checker = Arc::new(LocalChecker::new(net.clone(), Arc::new(Linux::default())));
+    let state = environment::variable("STATE_DIRECTORY");
+    let history = state.map(|path| History::new(path.as_ref(), HttpClient::new(net.clone())));
     let context = Context {
         checker: checker.clone(),
-        vitals: vitals::follow(systemd.clone(), &tasks),
+        vitals: vitals::follow(systemd.clone(), history.clone(), &tasks),
         store_net: Some(net.clone()),
         boot_id: host.boot_id(),
         address: follow_address(&tasks),
         room: room(),
-        conditions: follow_conditions(&tasks),
+        conditions: follow_conditions(history.clone(), &tasks),
+        history,
         ..Context::new(run::connect_through(net.clone()), systemd, machine_id, String::new())
     };
     tasks.spawn_until_stopped("containers", async move { checker.keep_up().await });
@@ -227,13 +232,14 @@ async fn serve(
 }
 
 /// Returns the conditions of this machine, and keeps them current.
-fn follow_conditions(tasks: &Tasks) -> watch::Receiver<Conditions> {
+fn follow_conditions(history: Option<Arc<History>>, tasks: &Tasks) -> watch::Receiver<Conditions> {
     let (sender, receiver) = watch::channel(Conditions::default());
     tasks.spawn_until_stopped("conditions", async move {
         let mut kills = OomWatch::default();
         loop {
             let oom_kills = kills.update(oom_kills_since_boot(), SystemClock.now());
-            let now = Conditions { oom_kills, ..blocking(Conditions::read).await };
+            let filling_disks = history.as_ref().map_or_default(|it| it.filling_disks());
+            let now = Conditions { filling_disks, oom_kills, ..blocking(Conditions::read).await };
             sender.send_if_modified(|before| std::mem::replace(before, now.clone()) != now);
             tokio::time::sleep(CONDITIONS_INTERVAL).await;
         }

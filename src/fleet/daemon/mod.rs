@@ -8,6 +8,7 @@
 //!        │                                            ├─▶ data: finds their newest copies
 //!        │                                            ├─▶ isolation: keeps their networks apart
 //!        │                                            ├─▶ chronicle: writes events
+//!        │                                            ├─▶ logs, history: keep what has happened
 //!     registry: the writes of all                     └─▶ api: answers fleetctl
 //! ```
 //! Every machine runs all parts. The one with the lease is the leader and schedules units. While
@@ -22,9 +23,11 @@ pub mod cluster;
 pub mod config;
 pub mod data;
 pub mod engine;
+pub mod history;
 pub mod index;
 pub mod isolation;
 pub mod job;
+pub mod logs;
 pub mod metrics;
 pub mod placements;
 pub mod registry;

@@ -18,7 +18,6 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::daemon::agent::drop_ins::DropIns;
 use crate::daemon::agent::fence::{self, FenceContext, Fences, Uptime};
-use crate::daemon::agent::logs::Logs;
 use crate::daemon::agent::presence::Presence;
 use crate::daemon::agent::publisher::Publisher;
 use crate::daemon::agent::secrets::SecretFolder;
@@ -30,12 +29,16 @@ use crate::daemon::api::server;
 use crate::daemon::chronicle::{self, Chronicler};
 use crate::daemon::config::Config;
 use crate::daemon::engine::{Engine, collector, drain, vanished, witness};
+use crate::daemon::history::{self, History};
 use crate::daemon::isolation::networks::{Networks, NetworksContext};
 use crate::daemon::isolation::{keeper, range};
+use crate::daemon::logs::sender::Sender;
+use crate::daemon::logs::{self, Logs};
 use crate::daemon::registry::RegistryClient;
 use crate::daemon::services::checks::{Checker, LocalChecker};
 use crate::daemon::services::directory::Directory;
 use crate::daemon::services::monitor::{Monitor, MonitorContext};
+use crate::daemon::services::responses;
 use crate::daemon::source::Source;
 use crate::daemon::view::ClusterView;
 use base::clock::{Clock, SystemClock};
@@ -55,7 +58,7 @@ use fleet_api::data::folder::DataFolder;
 use fleet_api::wire::RegistryPaths;
 use fleet_api::wire::registry::{DISABLE_ENGINE, Features, MachineObject, Resources};
 use fleet_api::wire::vitals::Vitals;
-use rpc::calls::Callee;
+use rpc::calls::{Callee, Caller};
 use rpc::keys::Keys;
 use rpc::keys_http::KeysClient;
 use rpc::members_http::MembersClient;
@@ -124,6 +127,8 @@ pub struct Context {
     pub conditions: watch::Receiver<Conditions>,
     /// Report of this machine about itself, if it makes one.
     pub vitals: watch::Receiver<Option<Vitals>>,
+    /// `None` for a daemon without a directory for its state.
+    pub history: Option<Arc<History>>,
     /// Network of the store, for the list of its members and for calls. A store in memory has none.
     pub store_net: Option<Arc<dyn Net>>,
     pub checker: Arc<dyn Checker>,
@@ -155,6 +160,7 @@ impl Context {
             room: Resources { memory: u64::MAX, milli_cpus: u64::MAX },
             conditions: watch::channel(Conditions::default()).1,
             vitals: watch::channel(None).1,
+            history: None,
             store_net: None,
             checker: Arc::new(LocalChecker::new(
                 Arc::new(TokioNet::default()),
@@ -293,7 +299,17 @@ impl Daemon {
             start_agent(config, context, &me, &registry, address, (&tasks, &registration));
         let api = Arc::new(ApiHandler::new(registry.clone(), config.token_limit));
         if let Some(net) = context.store_net.as_ref().filter(|_| me.features.calls) {
-            answer_calls(way_to_store(net, config).0.net(), (&me, &registry), &api, &tasks);
+            let (http, endpoints) = way_to_store(net, config);
+            let callee = |topic| Callee {
+                keys: registry.keys(),
+                net: http.net().clone(),
+                machine: me.id.clone(),
+                topic,
+            };
+            answer_calls(callee, context, (&me, &registry), &api, &tasks);
+            // The copy outlasts the units, so that it has their last lines.
+            let others = Caller::new(http.net().clone(), endpoints);
+            keep_history(callee, others, (config, context), (&me, &registry), &registration);
         }
         let warning = warn_if_unavailable(view.clone(), config.etcd_servers.join(", "));
         tasks.spawn_until_stopped("store-warning", warning);
@@ -374,16 +390,37 @@ impl Daemon {
     }
 }
 
+/// Serves the history and the copy of this machine, and on a member copies other machines.
+fn keep_history(
+    callee: impl Fn(Topic) -> Callee,
+    others: Caller,
+    (config, context): (&Config, &Context),
+    (me, registry): (&MachineObject, &RegistryClient),
+    tasks: &Tasks,
+) {
+    let Some(history) = context.history.clone() else { return };
+    if me.may_lead() && !me.features.worker {
+        let shelf = history.shelf.clone();
+        let keeper =
+            logs::keeper::run(registry.view(), (others, shelf), me.id.clone(), tasks.clone());
+        tasks.spawn_until_stopped("log copies", keeper);
+    }
+
+    let sender =
+        Sender::new(history.clone(), context.boot_id.clone(), config.units_directory.clone());
+    callee(Topic::Copy).answer(tasks, move |io, _| sender.clone().serve(io));
+    callee(Topic::History).answer(tasks, move |io, _| history::server::serve(history.clone(), io));
+}
+
 /// Serves the calls for logs, and on a member those for the API.
 fn answer_calls(
-    net: &Arc<dyn Net>,
+    callee: impl Fn(Topic) -> Callee,
+    context: &Context,
     (me, registry): (&MachineObject, &RegistryClient),
     api: &Arc<ApiHandler>,
     tasks: &Tasks,
 ) {
-    let callee =
-        |topic| Callee { keys: registry.keys(), net: net.clone(), machine: me.id.clone(), topic };
-    let logs = Logs::new(registry.clone());
+    let logs = Logs::new(registry.clone(), context.history.as_ref().map(|it| it.shelf.clone()));
     callee(Topic::Logs).answer(tasks, move |io, ring| logs.clone().serve(io, ring.rank));
     if me.features.worker {
         return;
@@ -434,6 +471,7 @@ fn features(config: &Config, context: &Context) -> Features {
         isolates_stacks: config.isolates_stacks,
         sites: true,
         releases: true,
+        history: context.history.is_some() && config.etcd_tls.certificate.is_some(),
     }
 }
 
@@ -450,6 +488,9 @@ fn start_leader(config: &Config, context: &Context, registry: &RegistryClient, t
     tasks.spawn_until_stopped("vanished", vanished::run(registry.clone(), id.clone()));
     let collecting = collector::run(registry.clone(), context.directory.clone(), id.clone());
     tasks.spawn_until_stopped("collector", collecting);
+    let judging =
+        responses::run(registry.clone(), context.directory.clone(), id.clone(), tasks.clone());
+    tasks.spawn_until_stopped("responses", judging);
     tasks.spawn_until_stopped("range", range::announce(registry.clone(), id.clone()));
     let chronicler = Chronicler {
         machine: id.clone(),
@@ -516,7 +557,12 @@ fn start_agent(
         checker: context.checker.clone(),
         secrets: SecretFolder::below(&context.run_folder),
         loaded_units: loaded_units.clone(),
+        clock: context.clock.clone(),
     };
+    let monitor = Monitor::new(monitor, tasks);
+    if let Some(history) = &context.history {
+        history.observe(&monitor);
+    }
     let fences = FenceContext {
         machine: me.id.clone(),
         keys: registry.keys(),
@@ -530,7 +576,7 @@ fn start_agent(
         fences: Fences::new(fences, registration),
         networks: start_networks(config, context, registry, registration),
         registry: registry.clone(),
-        monitor: Monitor::new(monitor, tasks),
+        monitor,
         me: me.clone(),
         view: registry.view(),
         systemd: context.systemd.clone(),

@@ -175,6 +175,9 @@ pub struct Features {
     /// `true` if as the leader it carries out the releases of stacks.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub releases: bool,
+    /// `true` if its machine keeps a history, and serves that, its access log and the copy of its logs.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub history: bool,
 }
 
 /// Value of `rooms/<id>`.
@@ -285,6 +288,20 @@ pub struct HealthReport {
     /// `true` if it is still starting, but has clients already, since its version is proven.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub serves_early: bool,
+    #[serde(flatten)]
+    pub starts: Starts,
+}
+
+/// Starts of an instance on its machine. A daemon of 0.3.0 reports none.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Starts {
+    /// Unix time of the last one; `None` while it does not run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub started_at: Option<u64>,
+    /// Number of those after the first.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restarts: Option<u32>,
 }
 
 /// Value of `transits/<unit>`: a move that the engine has begun.

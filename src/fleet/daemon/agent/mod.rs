@@ -4,15 +4,13 @@
 //!   view ─▶ reconciler ─▶ plan ─▶ unit_jobs ─▶ unit_folder, secrets, drop_ins, fence, systemd
 //!               ├─▶ gate: units that wait for their data
 //!               └─▶ publisher, reasons ─▶ registry ◀─ presence
-//!   calls ─▶ logs ─▶ journalctl
 //! ```
-//! **Not here:** health checks (`services`).
+//! **Not here:** health checks (`services`), and the output of units (`logs`).
 
 pub mod drop_ins;
 pub mod fence;
 pub mod gate;
 mod loads;
-pub mod logs;
 pub mod plan;
 pub mod presence;
 pub mod publisher;

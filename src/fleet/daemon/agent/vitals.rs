@@ -1,40 +1,56 @@
-//! Measures the vitals of this machine.
+//! Measures the vitals of this machine, for its report and its history.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::daemon::agent::loads::Meter;
+use crate::daemon::history::History;
+use base::clock::{Clock as _, SystemClock};
 use base::host::conditions::DiskUse;
 use base::host::{Host as _, Linux};
 use base::systemd::{Systemd, UnitName, UnitState};
 use base::tasks::{Tasks, blocking};
+use fleet_api::wire::history::{Sample, Use};
 use fleet_api::wire::vitals::{DAEMONS, Usage, Vitals};
 
 /// Interval between two measurements.
 pub const INTERVAL: Duration = Duration::from_secs(10);
 
 /// Returns the vitals of this machine, and keeps them current.
-pub fn follow(systemd: Arc<dyn Systemd>, tasks: &Tasks) -> watch::Receiver<Option<Vitals>> {
+pub fn follow(
+    systemd: Arc<dyn Systemd>,
+    history: Option<Arc<History>>,
+    tasks: &Tasks,
+) -> watch::Receiver<Option<Vitals>> {
     // Another disk may hang, which must not delay the start.
     let root = Vec::from_iter(DiskUse::read("/".as_ref()));
-    let (first, mut ticks) = measure(CpuTicks::default(), &root);
+    let (first, _, mut ticks) = measure(CpuTicks::default(), &root, Duration::ZERO);
     let (sender, receiver) = watch::channel(Some(first));
     let units = DAEMONS.iter().filter_map(|name| UnitName::parse(&format!("{name}.service")).ok());
     let units: Vec<UnitName> = units.collect();
     tasks.spawn_until_stopped("vitals", async move {
         let mut meter = Meter::default();
         meter.measure().await;
+        let mut recorder = history.map(|history| (history.archive.clone(), history));
+        let mut measured_at = Instant::now();
         loop {
             tokio::time::sleep(INTERVAL).await;
-            let (mut vitals, now) = blocking(move || measure(ticks, &DiskUse::of_system())).await;
+            let time = std::mem::replace(&mut measured_at, Instant::now()).elapsed();
+            let (mut vitals, sample, now) =
+                blocking(move || measure(ticks, &DiskUse::of_system(), time)).await;
             (ticks, vitals.containers) = (now, meter.measure().await);
             for (unit, state) in systemd.states(&units).await.unwrap_or_default() {
                 let name = unit.as_str().trim_end_matches(".service").to_owned();
                 vitals.daemons.extend(works(&state).map(|works| (name, works)));
             }
-            sender.send_replace(Some(vitals));
+            sender.send_replace(Some(vitals.clone()));
+
+            if let Some((archive, history)) = &mut recorder {
+                history.record(sample, &vitals, archive).await;
+            }
         }
     });
     receiver
@@ -46,14 +62,30 @@ fn works(state: &UnitState) -> Option<bool> {
     (state.active != "inactive").then_some(!is_down)
 }
 
-/// Measures all but the daemons and the containers. The use of the CPUs is that since `before`.
-fn measure(before: CpuTicks, disks: &[DiskUse]) -> (Vitals, CpuTicks) {
+/// Measures all but the daemons and the containers. The use of the CPUs is that since `before`, which is `time` ago.
+fn measure(before: CpuTicks, disks: &[DiskUse], time: Duration) -> (Vitals, Sample, CpuTicks) {
     let host = Linux::default();
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let now = CpuTicks::parse(&read("/proc/stat"));
+    let (busy, all) = (now.busy.saturating_sub(before.busy), now.all.saturating_sub(before.all));
+    let [used_kib, memory_kib] = memory(&read("/proc/meminfo"));
+
+    let millis = u64::try_from(time.as_millis()).unwrap_or(0);
+    let cpu_millis = millis * u64::from(now.cores) * busy / all.max(1);
+    let kib = |disk: &DiskUse| (disk.path.clone(), [disk.used_bytes >> 10, disk.free_bytes >> 10]);
+    let sample = Sample {
+        time: SystemClock.now().as_secs(),
+        millis,
+        machine: Use { cpu_millis, memory_kib: used_kib, restarts: 0 },
+        cores: now.cores,
+        memory_kib,
+        disks: disks.iter().map(kib).collect(),
+        ..Sample::default()
+    };
+
     let usage = Usage {
-        cpu: percent(now.busy.saturating_sub(before.busy), now.all.saturating_sub(before.all)),
-        memory: memory_percent(&read("/proc/meminfo")),
+        cpu: percent(busy, all),
+        memory: percent(used_kib, memory_kib),
         disk: disks.iter().map(DiskUse::percent).max().unwrap_or(0),
     };
     let vitals = Vitals {
@@ -63,7 +95,7 @@ fn measure(before: CpuTicks, disks: &[DiskUse]) -> (Vitals, CpuTicks) {
         usage,
         ..Vitals::default()
     };
-    (vitals, now)
+    (vitals, sample, now)
 }
 
 /// Time of all CPUs since the boot.
@@ -71,6 +103,7 @@ fn measure(before: CpuTicks, disks: &[DiskUse]) -> (Vitals, CpuTicks) {
 struct CpuTicks {
     busy: u64,
     all: u64,
+    cores: u32,
 }
 
 impl CpuTicks {
@@ -80,16 +113,18 @@ impl CpuTicks {
         let columns: Vec<u64> = columns.map_while(|word| word.parse().ok()).collect();
         let all = columns.iter().sum();
         let idle_and_iowait: u64 = columns.iter().skip(3).take(2).sum();
-        Self { busy: all - idle_and_iowait, all }
+        let cores = text.lines().skip(1).take_while(|line| line.starts_with("cpu")).count();
+        Self { busy: all - idle_and_iowait, all, cores: cores.try_into().unwrap_or(u32::MAX) }
     }
 }
 
-fn memory_percent(meminfo: &str) -> u8 {
+/// Returns the KiB that the kernel cannot free, and all KiB.
+fn memory(meminfo: &str) -> [u64; 2] {
     let [all, available] = ["MemTotal:", "MemAvailable:"].map(|name| {
         let value = meminfo.lines().find_map(|line| line.strip_prefix(name));
         value.and_then(|value| value.split_whitespace().next()?.parse().ok()).unwrap_or(0_u64)
     });
-    percent(all.saturating_sub(available), all)
+    [all.saturating_sub(available), all]
 }
 
 fn percent(part: u64, all: u64) -> u8 {
@@ -110,9 +145,12 @@ mod tests {
     #[test]
     fn files_of_the_kernel_and_the_system_are_read() {
         let ticks = CpuTicks::parse("cpu  10 1 5 70 8 2 3 1 9 9\ncpu0 1 2 3\n");
-        assert_eq!(ticks, CpuTicks { busy: 22, all: 100 });
+        assert_eq!(ticks, CpuTicks { busy: 22, all: 100, cores: 1 });
         assert_eq!(CpuTicks::parse(""), CpuTicks::default());
-        assert_eq!(memory_percent("MemTotal: 2000 kB\nMemFree: 1 kB\nMemAvailable: 500 kB\n"), 75);
+        assert_eq!(
+            memory("MemTotal: 2000 kB\nMemFree: 1 kB\nMemAvailable: 500 kB\n"),
+            [1_500, 2_000]
+        );
         assert_eq!(os_version("ID=corebox\nVERSION=\"1.2.3\"\n"), "1.2.3");
         assert_eq!(os_version("ID=debian\nVERSION=12\n"), env!("CARGO_PKG_VERSION"));
     }

@@ -69,6 +69,8 @@ pub(super) fn machine(cluster: &Cluster, machine: &MachineObject) -> api::Machin
         takes_calls: machine.features.calls,
         isolates_stacks: machine.features.isolates_stacks && !machine.features.worker,
         knows_sites: machine.features.sites,
+        has_history: machine.features.history,
+        keeps_copies: cluster.keeps_copies(machine),
         hostname: hostname.filter(|name| base::host::is_named(name)).unwrap_or_default(),
     }
 }

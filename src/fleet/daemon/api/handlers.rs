@@ -210,6 +210,8 @@ impl ApiHandler {
                     takes_calls: false,
                     isolates_stacks: false,
                     knows_sites: false,
+                    has_history: false,
+                    keeps_copies: false,
                     hostname: String::new(),
                     ..whole
                 }

@@ -330,5 +330,6 @@ pub(super) fn instance(member: &Member<'_>, record: Option<&ServiceRecord>) -> I
         version: record.and_then(|record| Some(record.version_of(member.unit.hash)?.number)),
         condition: member.condition,
         failure: member.failure.to_owned(),
+        starts: member.starts,
     }
 }

@@ -15,7 +15,8 @@ use crate::daemon::agent::plan::DesiredUnits;
 use crate::daemon::data::catalog::Catalog;
 use crate::daemon::index::JobIndex;
 use crate::daemon::job::{Job, Unit};
-use crate::daemon::services::Services;
+use crate::daemon::services::responses::Suspicion;
+use crate::daemon::services::{Service, Services};
 use crate::daemon::stacks::Stacks;
 use crate::daemon::states::States;
 use fleet_api::wire::events::Attendance;
@@ -63,6 +64,8 @@ pub struct Cluster {
     left: BTreeSet<String>,
     /// Machines that do not answer a witness, by its id.
     testimonies: BTreeMap<String, BTreeSet<String>>,
+    /// Deploys whose new instances answer worse than the old ones, by service. Only the leader knows them.
+    suspicions: BTreeMap<String, Suspicion>,
     states: States,
     /// Requested moves: machines by unit.
     moves: BTreeMap<String, String>,
@@ -124,6 +127,30 @@ impl Cluster {
     pub fn is_silent(&self, id: &str) -> bool {
         let witnesses = self.testimonies.values().filter(|silent| silent.contains(id));
         witnesses.count() >= WITNESSES_MIN && self.machines.contains_key(id)
+    }
+
+    /// Returns `true` for a machine that copies the logs of others. It has to follow the whole registry.
+    pub fn keeps_copies(&self, machine: &MachineObject) -> bool {
+        let feeding = self.leader.as_ref().and_then(|lease| lease.feeding.as_ref());
+        machine.features.history
+            && !machine.features.worker
+            && machine.may_lead()
+            && feeding.is_none_or(|feeding| feeding.engines.contains(&machine.id))
+    }
+
+    /// Returns the suspicion against the version of a service that is being deployed.
+    pub fn suspicion(&self, service: &Service) -> Option<&Suspicion> {
+        let next = service.record.next()?.number;
+        self.suspicions.get(service.name.as_str()).filter(|it| it.version == next)
+    }
+
+    pub fn set_suspicions(&mut self, all: BTreeMap<String, Suspicion>) -> Impact {
+        if self.suspicions == all {
+            return Impact::None;
+        }
+        self.suspicions = all;
+        self.revision += 1;
+        Impact::Deciders
     }
 
     /// Returns the way in which an absent machine has gone. It is lost unless it was seen to leave.

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use base::backoff::Backoff;
 use fleet_api::wire::ServiceOptions;
-use fleet_api::wire::registry::HealthReport;
+use fleet_api::wire::registry::{HealthReport, Starts};
 use fleet_api::wire::service_api::Condition;
 
 /// Time for which a unit may be broken before its first restart. It doubles with each one.
@@ -128,6 +128,7 @@ impl Tracker {
                 wants_to_move: false,
                 keeps_failing: false,
                 serves_early: false,
+                starts: Starts::default(),
             },
             was_healthy: false,
             down_since: None,

@@ -40,6 +40,9 @@ pub(super) struct Life<'a> {
     is_done: bool,
     /// Time at which it was seen active, unless it may have changed since.
     active_at: Option<Instant>,
+    /// Number of the starts that were seen, and the time of the last one until it has ended.
+    pub(super) starts: u32,
+    pub(super) started_at: Option<Instant>,
 }
 
 impl<'a> Life<'a> {
@@ -62,12 +65,14 @@ impl<'a> Life<'a> {
             has_run: None,
             is_done: false,
             active_at: None,
+            starts: 0,
+            started_at: None,
         }
     }
 
     /// Restarts the unit, also after systemd has given up.
     pub(super) async fn restart(&mut self) {
-        (self.has_run, self.active_at) = (Some(false), None);
+        (self.has_run, self.active_at, self.started_at) = (Some(false), None, None);
         self.systemd.reset_failed(self.name).await.ok();
         self.has_run = Some(self.systemd.run(Verb::Restart, self.name).await.is_ok());
     }
@@ -98,6 +103,11 @@ impl<'a> Life<'a> {
         let has_failed = state.active == "failed" || state.sub.starts_with("auto-restart");
         if has_failed || matches!(&*state.active, "active" | "deactivating") {
             self.has_run = Some(!has_failed);
+        }
+        if has_failed || matches!(&*state.active, "inactive" | "deactivating") {
+            self.started_at = None;
+        } else if self.started_at.is_none() {
+            (self.starts, self.started_at) = (self.starts + 1, Some(Instant::now()));
         }
         let may_end = self.options.clean_exit == CleanExit::Completes
             && self.has_run.unwrap_or(launch.has_started);

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   API:           claims, releases ─▶ registry ─▶ deployed
-//!   leader:        deployed ─▶ survey ─▶ batches, placing ─▶ rollout, global_rollout, runs ─▶ orders
+//!   leader:        deployed ─▶ survey ─▶ batches, placing, responses ─▶ rollout, global_rollout, runs ─▶ orders
 //!   each machine:  containers ─▶ checks, life ─▶ monitor, health ─▶ directory ─▶ dns, steady, losses ─▶ forwarding
 //! ```
 //! **Not here:** the HTTP handlers (`api`), and the reverse proxy (vulcand).
@@ -25,6 +25,7 @@ pub mod placing;
 mod refusal;
 pub mod releases;
 pub mod removal;
+pub mod responses;
 pub mod rollout;
 pub mod runs;
 pub mod steady;

@@ -17,6 +17,7 @@ use crate::daemon::agent::LoadedUnits;
 use crate::daemon::agent::reasons::shortened;
 use crate::daemon::agent::secrets::SecretFolder;
 use crate::daemon::agent::unit_jobs::to_systemd_name;
+use crate::daemon::cluster::Cluster;
 use crate::daemon::job::Unit;
 use crate::daemon::registry::RegistryClient;
 use crate::daemon::services::checks::{Checker, Container};
@@ -24,13 +25,15 @@ use crate::daemon::services::directory::{self, Directory, Entry, Place};
 use crate::daemon::services::health::{Past, Seen, Tracker};
 pub use crate::daemon::services::life::Launch;
 use crate::daemon::services::life::Life;
+use base::clock::Clock;
 use base::systemd::{Systemd, UnitName};
 use base::tasks::Tasks;
 use fleet_api::wire::ServiceOptions;
 use fleet_api::wire::container_check::IMAGE_FAILS;
-use fleet_api::wire::registry::HealthReport;
+use fleet_api::wire::registry::{HealthReport, Starts};
 use fleet_api::wire::service::REQUESTS_TIME_MAX;
 use fleet_api::wire::service_api::Condition;
+use fleet_api::wire::stack::CONTAINER;
 use rpc::balancers;
 use rpc::keys::KeysFailure;
 
@@ -55,6 +58,17 @@ pub struct MonitorContext {
     pub secrets: SecretFolder,
     /// Receives the reports.
     pub loaded_units: watch::Sender<LoadedUnits>,
+    pub clock: Arc<dyn Clock>,
+}
+
+/// Instance as the history of the machine needs it.
+#[derive(Debug)]
+pub struct WatchedInstance {
+    pub unit: fleet_api::wire::UnitName,
+    /// Name that its container has, if it has one.
+    pub container: String,
+    /// Number of those that this monitor has seen.
+    pub restarts: u32,
 }
 
 /// List in which a unit stands.
@@ -73,6 +87,10 @@ struct Watched {
     launch: watch::Sender<Launch>,
     /// Last address of its container.
     container: Mutex<Option<IpAddr>>,
+    /// Starts that an earlier daemon has reported, if that has left it running.
+    adopted: Option<Starts>,
+    /// Number of those that this one has seen, and the Unix time of the last.
+    starts: Mutex<(u32, u64)>,
     stop: CancellationToken,
     /// Held while the unit's entry and report are written.
     turn: tokio::sync::Mutex<()>,
@@ -104,7 +122,13 @@ impl Monitor {
                 .send_if_modified(|known| std::mem::replace(known, launch.clone()) != launch);
             return;
         }
+        let reported = |cluster: &Cluster| {
+            Some(cluster.state(name.as_str(), &self.context.machine)?.health.as_ref()?.starts)
+        };
+        let adopted = (past == Past::Adopted).then(|| self.context.registry.view().read(reported));
         let watched = Arc::new(Watched {
+            adopted: adopted.map(Option::unwrap_or_default),
+            starts: Mutex::default(),
             unit: unit.clone(),
             options: options.clone(),
             launch: watch::Sender::new(launch),
@@ -114,11 +138,38 @@ impl Monitor {
         });
         self.watched.lock().insert(name.to_string(), watched.clone());
         let tracker = Tracker::new(options.clone(), past, Instant::now());
-        self.report(name.as_str(), Some(tracker.report().clone()));
+        let starts = watched.adopted.unwrap_or_default();
+        self.report(name.as_str(), Some(HealthReport { starts, ..tracker.report().clone() }));
         let monitor = self.clone();
         self.tasks.spawn_until_stopped("monitor", async move {
             watched.stop.run_until_cancelled(monitor.run(&watched, &name, tracker)).await;
         });
+    }
+
+    pub fn instances(&self) -> Vec<WatchedInstance> {
+        let instance = |watched: &Arc<Watched>| {
+            let unit = watched.unit.name.clone();
+            let container =
+                watched.options.container.clone().unwrap_or_else(|| unit.expand(CONTAINER));
+            WatchedInstance { unit, container, restarts: watched.starts.lock().0.saturating_sub(1) }
+        };
+        self.watched.lock().values().map(instance).collect()
+    }
+
+    fn starts(&self, watched: &Watched, life: &Life<'_>) -> Starts {
+        let mut seen = watched.starts.lock();
+        if seen.0 != life.starts {
+            let ago = life.started_at.map_or_default(|at| at.elapsed().as_secs());
+            *seen = (life.starts, self.context.clock.now().as_secs().saturating_sub(ago));
+        }
+
+        let first = watched.adopted.filter(|_| life.starts == 1);
+        let started_at = first.map_or(Some(seen.1), |adopted| adopted.started_at);
+        let earlier = watched.adopted.and_then(|adopted| adopted.restarts).unwrap_or(0);
+        Starts {
+            started_at: started_at.filter(|_| life.started_at.is_some()),
+            restarts: Some(earlier + life.starts.saturating_sub(1)),
+        }
     }
 
     /// Takes a unit off the lists, and gives its clients time to notice. It may be stopped afterwards.
@@ -194,7 +245,9 @@ impl Monitor {
                 let has_names = !watched.options.names.is_empty();
                 (tracker.is_last_resort() && has_names && !is_gone).then_some(List::Unhealthy)
             };
-            self.publish(watched, tracker.report(), listing).await;
+            let report =
+                HealthReport { starts: self.starts(watched, &life), ..tracker.report().clone() };
+            self.publish(watched, report, listing).await;
             // Without its secrets, the agent is still trying to start it, and reports why it cannot.
             if needs_restart && self.context.secrets.has_values(&name.to_string()) {
                 tracing::warn!(unit = %name, why = tracker.report().last_failure, "unit is not healthy; restarting");
@@ -268,9 +321,8 @@ impl Monitor {
         container.unwrap_or_else(|| self.context.address.borrow().clone())
     }
 
-    async fn publish(&self, watched: &Watched, report: &HealthReport, list: Option<List>) {
+    async fn publish(&self, watched: &Watched, mut report: HealthReport, list: Option<List>) {
         let _turn = watched.turn.lock().await;
-        let mut report = report.clone();
         let is_hidden = watched.launch.borrow().is_hidden;
         if report.condition == Condition::Healthy && is_hidden {
             report.condition = Condition::Standby;

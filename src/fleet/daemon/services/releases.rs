@@ -132,7 +132,9 @@ pub fn deploy(
     let earlier = earlier.filter(|_| goes_back).map(|version| version.number);
     let number = earlier.unwrap_or_else(|| record.add(unit.hash, intent.time));
     record.begin(number, intent.hold.filter(|_| !is_same));
-    record.rollout.iter_mut().for_each(|rollout| rollout.awaits.clone_from(&awaits));
+    if let Some(rollout) = &mut record.rollout {
+        (rollout.awaits, rollout.goes_back) = (awaits, goes_back);
+    }
     texts.push(unit.clone());
 
     if unit.is(|options| options.is_job) {
@@ -395,6 +397,7 @@ fn return_to(
         return Err(Refusal::OtherKind);
     }
     record.begin(number, None);
+    record.rollout.iter_mut().for_each(|rollout| rollout.goes_back = true);
     if is_job {
         // A job that has done its work is not repeated.
         if !was_given_up {

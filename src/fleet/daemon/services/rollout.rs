@@ -96,7 +96,9 @@ impl Rollouts {
 
                 let placements = &mut placements;
                 let mut step = Step { cluster, service, survey: &survey, placements, up, stalled };
-                let changes = step.changes();
+                // The old instances stay while the new ones are under suspicion.
+                let changes =
+                    if cluster.suspicion(service).is_some() { Vec::new() } else { step.changes() };
                 let changes = step.verdict(changes.is_empty()).map_or(changes, |order| vec![order]);
                 if !changes.is_empty() {
                     tracing::debug!(
@@ -179,6 +181,9 @@ impl<'a> Step<'a, '_> {
             return Some(edit(service, |record| {
                 record.fail_by(broken.culprit(), &broken.describe(cluster));
             }));
+        }
+        if let Some(suspicion) = cluster.suspicion(service) {
+            return suspicion.failure.as_ref().map(|why| edit(service, |record| record.fail(why)));
         }
         let is_proven = new().any(|member| member.condition.is_ready());
         if is_proven && !rollout.is_proven && options.serves_early() && !survey.missing.is_empty() {

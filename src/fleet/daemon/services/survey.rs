@@ -7,7 +7,7 @@ use crate::daemon::cluster::Cluster;
 use crate::daemon::job::Unit;
 use crate::daemon::placements::globals_on;
 use crate::daemon::services::Service;
-use fleet_api::wire::registry::MachineObject;
+use fleet_api::wire::registry::{MachineObject, Starts};
 use fleet_api::wire::service_api::Condition;
 use fleet_api::wire::service_record::{Culprit, Hold};
 use fleet_api::wire::{JobState, UnitName};
@@ -27,6 +27,7 @@ pub struct Member<'a> {
     pub is_waiting: bool,
     /// `true` if it is still starting, but has clients already.
     pub serves_early: bool,
+    pub starts: Starts,
 }
 
 impl<'a> Member<'a> {
@@ -65,7 +66,8 @@ impl<'a> Member<'a> {
             && state.is_some_and(|state| state.active_state == "inactive");
         let serves_early =
             condition == Condition::Starting && report.is_some_and(|it| it.serves_early);
-        Self { unit, machine, condition, failure, is_leaving, is_waiting, serves_early }
+        let starts = report.filter(|_| host.is_some()).map_or_default(|report| report.starts);
+        Self { unit, machine, condition, failure, is_leaving, is_waiting, serves_early, starts }
     }
 
     /// Returns `true` if clients find it.

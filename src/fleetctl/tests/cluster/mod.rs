@@ -49,6 +49,7 @@ mod mixed;
 mod moves;
 mod networks;
 mod releases;
+mod responses;
 mod runs;
 mod secrets;
 mod services;
