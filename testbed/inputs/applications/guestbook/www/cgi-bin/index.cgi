@@ -38,18 +38,19 @@ unavailable() {
 if [ "$REQUEST_METHOD" = POST ]; then
     [ "${CONTENT_LENGTH:=0}" -le $FORM_BYTES_MAX ] || page '413 Content Too Large' '<p>This entry is too long.'
     field=$(head -c "$CONTENT_LENGTH" | tr '&' '\n' | sed -n 's/^text=//p')
-    text=$(httpd -d "$field" | tr '\r\n' '  ')
+    text=$(httpd -d "$field" | tr '\r\n\t' '   ' | sed 's/^ *//; s/ *$//')
     [ -n "$text" ] || page '400 Bad Request' '<p>This entry is empty.'
 
-    # psql quotes the value.
-    echo "INSERT INTO entries (text) VALUES (:'text')" | sql --set "text=$text" || unavailable
+    # psql quotes the values. A form that is sent twice, as by a double click, has the same token.
+    echo "INSERT INTO entries (text, token) VALUES (:'text', nullif(:'token', '')) ON CONFLICT DO NOTHING" |
+        sql --set "text=$text" --set "token=${QUERY_STRING:-}" || unavailable
     printf 'Status: 303 See Other\r\nLocation: /\r\n\r\n'
     exit
 fi
 
 entries=$(echo 'SELECT text FROM entries ORDER BY id DESC LIMIT 100' | sql) || unavailable
-page '200 OK' '<form method="post" action="/cgi-bin/index.cgi">
-<input name="text" aria-label="Entry" placeholder="Write something into PostgreSQL" maxlength="200" required autofocus>
+page '200 OK' '<form method="post" action="/cgi-bin/index.cgi?'"$(cat /proc/sys/kernel/random/uuid)"'">
+<input name="text" aria-label="Entry" placeholder="Write something into PostgreSQL" maxlength="200" pattern=".*\S.*" required autofocus>
 <button>Save</button>
 </form>'"
 <ul>$(printf %s "$entries" | escape | sed 's/^/<li>/')</ul>"
