@@ -3,6 +3,7 @@
 use crate::compose::{Note, Notes};
 use crate::confinement::Trespass;
 use crate::preflight::Failure;
+use crate::updates::UpdateObstacle;
 use base::cli::output::some_of;
 use base::exit::Hint;
 use fleet_api::client::FleetError;
@@ -65,6 +66,8 @@ pub enum StackError {
     /// fleet would refuse a service. Its message begins with the name.
     #[error("Error deploying {0}\nNothing is changed")]
     Trial(String),
+    #[error("{0} needs a deploy by hand, since {1}")]
+    NotUpdated(String, UpdateObstacle),
     #[error("Error deploying {unit}: {why}")]
     Unplaced { unit: UnitName, why: Failure },
     #[error(
@@ -132,6 +135,7 @@ impl Hint for StackError {
                 "create it on a member, or name its machine by `corebox data use` or `corebox data import`"
             }
             Self::Rival(_) => "`corebox deploy --prune` replaces it",
+            Self::NotUpdated(..) => "`corebox deploy --pull` takes the present images",
             Self::Switch(SwitchObstacle::LeftOut(_)) => {
                 "deploy the whole file with all its profiles; `corebox deploy --prune` destroys what has left it"
             }

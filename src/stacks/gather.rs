@@ -64,7 +64,9 @@ pub struct Facts {
     /// `true` if services that have left the file are destroyed.
     pub prunes: bool,
     pub history: History,
-    /// Source of the files; `None` for a rollback.
+    /// `false` if its units are those of an earlier release.
+    pub(crate) has_files: bool,
+    /// Source of the files.
     pub origin: Option<Origin>,
     /// Release to which a rollback returns.
     pub returns_to: Option<u32>,
@@ -208,7 +210,18 @@ impl Survey {
         let stack = sources.translate(&request, &known)?;
         let secrets = secrets::existing(cluster, &stack).await?;
         let (origin, returns_to, successors) = Default::default();
-        Ok(Facts { stack, state, prunes, history, origin, returns_to, successors, images, secrets })
+        Ok(Facts {
+            stack,
+            state,
+            prunes,
+            history,
+            has_files: true,
+            origin,
+            returns_to,
+            successors,
+            images,
+            secrets,
+        })
     }
 }
 

@@ -20,7 +20,7 @@ use fleet_api::wire::service::SECTION;
 use fleet_api::wire::{UnitName, built};
 
 /// Digits of a digest in `X-Pulled=`.
-const STAMP_DIGITS: usize = 12;
+pub(crate) const STAMP_DIGITS: usize = 12;
 /// Machines that are asked for an image which its registry does not give.
 const ASKED_MAX: usize = 32;
 
@@ -45,7 +45,7 @@ fn familiar(image: &str) -> &str {
 }
 
 /// Reads what a machine says about an image. The same bytes may have several digests, of which `known` comes first.
-fn pin_of(answer: &Answer, name: &str, known: Option<&Pin>) -> Option<Pin> {
+pub(crate) fn pin_of(answer: &Answer, name: &str, known: Option<&Pin>) -> Option<Pin> {
     let digests: Option<Vec<String>> = serde_json::from_str(answer.values.get("digests")?).ok()?;
     let volumes: Option<BTreeMap<String, serde_json::Value>> =
         serde_json::from_str(answer.values.get("volumes")?).ok()?;
@@ -60,6 +60,10 @@ fn pin_of(answer: &Answer, name: &str, known: Option<&Pin>) -> Option<Pin> {
     let digits = image::digest_of(name).or(own.first().copied());
     Some(Pin {
         reference: digits.and_then(|digits| image::with_digest(name, digits)).unwrap_or_default(),
+        alias: pulled
+            .filter(|it| Some(*it) != digits && own.contains(it))
+            .unwrap_or_default()
+            .to_owned(),
         volumes: volumes.into_iter().flat_map(BTreeMap::into_keys).filter(is_path).collect(),
         has_check: answer.values.get("check").is_some_and(|kind| kind.starts_with("CMD")),
         ..Pin::default()
@@ -314,7 +318,10 @@ fn announce(jobs: &[Preflight<'_>], report: &mut impl Report) {
     }
 }
 
-fn not_pulled(Preflight { service, words, .. }: &Preflight<'_>, why: Failure) -> StackError {
+pub(crate) fn not_pulled(
+    Preflight { service, words, .. }: &Preflight<'_>,
+    why: Failure,
+) -> StackError {
     match why {
         Failure::Unplaced(_) => StackError::Unplaced { unit: service.unit.clone(), why },
         Failure::Failed(_) => StackError::NotPulled {

@@ -34,4 +34,5 @@ pub mod returns;
 mod routes;
 mod secrets;
 pub mod state;
+pub mod updates;
 pub mod variables;

@@ -86,7 +86,7 @@ pub fn preparation(facts: &Facts) -> Vec<Step<'_>> {
         // A text is refused without its secrets.
         steps.splice(..0, new.map(|(name, value)| Step::SetSecret { name, value: value.clone() }));
         let policy = Step::SetPolicy { stack: &stack.name, policy: stack.backup.as_ref() };
-        steps.extend(facts.returns_to.is_none().then_some(policy));
+        steps.extend(facts.has_files.then_some(policy));
     }
 
     let records = images.records(stack, state).into_iter();

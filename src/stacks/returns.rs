@@ -74,6 +74,7 @@ impl Cluster {
             state,
             prunes: true,
             history,
+            has_files: false,
             origin: None,
             returns_to,
             successors,
@@ -97,7 +98,7 @@ impl Cluster {
             .map(|(unit, file)| compose::Service::deployed(unit, file)))
     }
 
-    async fn released_service(
+    pub(crate) async fn released_service(
         &self,
         stack: &str,
         contents: &Contents,

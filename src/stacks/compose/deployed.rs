@@ -13,7 +13,7 @@ use fleet_api::wire::stack::STOP_FIRST_KEY;
 use fleet_api::wire::{UnitFile, UnitOption, image, pace};
 
 /// Key of `[Unit]` that tells a version from one with the same tag.
-pub(super) const STAMP_KEY: &str = "X-Pulled";
+pub(crate) const STAMP_KEY: &str = "X-Pulled";
 
 /// Rules of a translation. Only a rule that changes the unit of a file that an earlier release accepts has to ask for them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

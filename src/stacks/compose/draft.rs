@@ -19,6 +19,7 @@ use base::docker::image_name::registry_of;
 pub(super) use base::docker::run_line::DOCKER;
 use fleet_api::wire::guards::{Circumstances, guarded};
 use fleet_api::wire::isolation::Membership;
+use fleet_api::wire::outdated::AUTO_UPDATE_KEY;
 use fleet_api::wire::service::SECTION;
 use fleet_api::wire::stack::{CONTAINER, REMOVAL, STACK_KEY, STOP_FIRST_KEY};
 use fleet_api::wire::unit_file::{FLEET_SECTION, UNIT_FILE_BYTES_MAX, UnitFileError};
@@ -140,6 +141,8 @@ pub(super) struct Draft {
     pub(super) has_peers: bool,
     /// `true` for `order: stop-first`.
     pub(super) stops_first: bool,
+    /// `true` if the cluster deploys each new image of its tag.
+    pub(super) updates_itself: bool,
     /// Lines of `[Unit]` for the rest of `update_config`.
     pub(super) pace: Vec<(&'static str, String)>,
     /// `true` if an exit with 0 ends it.
@@ -266,11 +269,16 @@ impl Draft {
         item: &'a Item,
     ) -> Result<Finished<'a>, Note> {
         privileges::add(&mut self, item);
+        if self.updates_itself && (self.build.is_some() || !self.may_pull_again()) {
+            return Err(item.note("`AutoUpdate` needs an `image` with a tag that a registry has"));
+        }
 
         let name = context.name_of(&self.key);
         let end = if self.kind == Kind::Global { "" } else { "@" };
         let mut lines = head(context, &self.key);
         lines.list("Unit", STAMP_KEY, context.stamp(&self.key).filter(|_| self.may_pull_again()));
+        // `updates::stamped` puts that line before this one.
+        lines.list("Unit", AUTO_UPDATE_KEY, self.updates_itself.then_some("true"));
         lines.list("Unit", EXTERNAL_KEY, &self.external_networks);
         let stops_first = self.stops_first && self.kind == Kind::Replicated;
         lines.list("Unit", STOP_FIRST_KEY, stops_first.then_some("true"));
@@ -352,7 +360,9 @@ impl Draft {
         }
         add("ExecStartPre", REMOVAL);
         if self.may_pull_again()
-            && (self.pull_policy == "always" || context.stamp(&self.key).is_some())
+            && (self.pull_policy == "always"
+                || self.updates_itself
+                || context.stamp(&self.key).is_some())
         {
             add("ExecStartPre", &format!("-{DOCKER} pull -q {}", word(&self.image)));
         }

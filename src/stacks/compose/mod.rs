@@ -48,6 +48,7 @@ use std::{fmt, io};
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) use deployed::STAMP_KEY;
 pub use draft::versioned_secret;
 use fleet_api::wire::backups::Policy;
 use fleet_api::wire::stack::service_key;

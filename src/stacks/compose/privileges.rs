@@ -19,8 +19,8 @@ const KEYS: &str = "attach build cap_drop command configs container_name cpu_cou
     mem_swappiness memswap_limit networks oom_kill_disable pids_limit platform ports profiles read_only restart \
     scale secrets shm_size stdin_open stop_grace_period stop_signal sysctls tmpfs tty user volumes working_dir";
 /// The same for `x-service`.
-const OPTIONS: &str = "Allow CPUs Compress DownPage HTTPS HealthFailures HealthInterval HealthTimeout HealthyAfter \
-    HealthyWithin Instances Job Login MaxBodySize Memory Peers Port Protocol Redirect RedirectRegex RequestHeader \
+const OPTIONS: &str = "Allow AllowErrors AutoUpdate CPUs Compress DownPage HTTPS HealthFailures HealthInterval \
+    HealthTimeout HealthyAfter HealthyWithin Instances Job Login MaxBodySize Memory Peers Port Protocol Redirect RedirectRegex RequestHeader \
     ResponseHeader ResponseTimeout Route RoutePriority Routes Schedule StartGrace Sticky StopAfter StripPrefix";
 /// Capabilities that Docker gives each container. Files add them after `cap_drop: [ALL]`.
 const CAPABILITIES: &str = "AUDIT_WRITE CHOWN DAC_OVERRIDE FOWNER FSETID KILL MKNOD NET_BIND_SERVICE NET_RAW \

@@ -329,6 +329,10 @@ fn own_options(draft: &mut Draft, context: &Context<'_>, service: &Item) -> Resu
                     draft.kind = Kind::Job;
                     draft.set(key, value.text()?.trim());
                 }
+                "AutoUpdate" => draft.updates_itself = value.flag()?,
+                "AllowErrors" => {
+                    draft.pace.extend(value.flag()?.then(|| (pace::ERRORS_KEY, "true".to_owned())));
+                }
                 "Route" => routes::add_rule(draft, key, value)?,
                 DOWN_PAGE_KEY => routes::add_down_page(draft, context, value)?,
                 "ClusterPort" => routes::add_cluster_port(draft, value)?,

@@ -1,7 +1,7 @@
 //! Units, byte for byte. A changed line is a new version, and restarts a service at its next deploy.
 //!
 //! The files in `units/` are the output of `fleetctl deploy --dry-run` of release 0.2.0, except for
-//! `every-key.txt`, which is that of the present edition.
+//! `every-key.txt`, which is that of the present edition. The guestbook's archive has its present files.
 
 use super::*;
 
@@ -147,6 +147,22 @@ fn time_of_a_check_that_cannot_hold_is_named() {
 
     let refusals = with("interval: banana").notes.refusals;
     has_all(&format!("{refusals:?}"), &["it must be a time"]);
+}
+
+#[test]
+fn automatic_update_gives_the_unit_of_the_file() {
+    const WANTS: &str = "x-service: {AutoUpdate: true}";
+    let with = |stamp: &str| {
+        let image = Image { stamp: Some(stamp.to_owned()), ..Image::default() };
+        let known = Known { images: [("a".to_owned(), image)].into(), ..Known::default() };
+        one(known, WANTS).services.remove(0).file
+    };
+
+    for earlier in ["", "then"] {
+        assert_eq!(crate::updates::stamped(&with(earlier), "now"), Some(with("now")));
+    }
+    let refusals = one(Request::default(), &format!("{WANTS}, pull_policy: never")).notes.refusals;
+    has_all(&format!("{refusals:?}"), &["`AutoUpdate` needs"]);
 }
 
 #[test]

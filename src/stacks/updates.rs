@@ -1,0 +1,135 @@
+//! Gives services the newer images of their tags, in a release that needs no Compose file.
+
+use std::collections::BTreeMap;
+
+use crate::cluster::Cluster;
+use crate::compose::{STAMP_KEY, Stack};
+use crate::error::{Result, StackError};
+use crate::gather::Facts;
+use crate::images::{self, Images, STAMP_DIGITS};
+use crate::preflight::Preflight;
+use crate::secrets;
+use fleet_api::client::holdings::stack_of;
+use fleet_api::wire::image::{self, Pin};
+use fleet_api::wire::outdated::{AUTO_UPDATE_KEY, updates_itself};
+use fleet_api::wire::service::SECTION;
+use fleet_api::wire::{UnitFile, UnitName, UnitOption, built};
+
+/// Service whose image is a tag of a registry.
+#[derive(Debug, Clone, Default)]
+pub struct Tagged {
+    pub unit: String,
+    pub stack: String,
+    pub tag: String,
+    pub pin: Pin,
+    /// `true` if it wants each new image, and is not stopped.
+    pub updates_itself: bool,
+}
+
+/// Reason why the cluster does not deploy a new image by itself.
+#[derive(Debug, Clone, Copy, thiserror::Error)]
+pub enum UpdateObstacle {
+    #[error("it does not run the last release that has succeeded")]
+    OtherVersion,
+    #[error("the new image has other volumes or another kind of health check")]
+    OtherImage,
+}
+
+impl Cluster {
+    /// Returns the services that run a known digest of a tag.
+    pub async fn tagged(&self) -> Result<Vec<Tagged>> {
+        let files = self.files().await?;
+        let tagged = self.services().await?.into_iter().filter_map(|service| {
+            let (name, file) = files.get_key_value(&UnitName::parse(&service.name).ok()?)?;
+            let tag =
+                image::named_in(file).filter(|tag| !tag.contains('@') && !built::is_own(tag))?;
+            let pin = service.images.get(&image::essence(file).to_string())?;
+            image::digest_of(&pin.reference)?;
+
+            let runs = !service.is_stopped && (service.wanted > 0 || service.is_job);
+            Some(Tagged {
+                stack: stack_of(name, file),
+                tag: tag.to_owned(),
+                pin: pin.clone(),
+                updates_itself: runs && updates_itself(file),
+                unit: service.name,
+            })
+        });
+        Ok(tagged.collect())
+    }
+
+    /// Returns the facts of a release that gives some units the digests with these digits, and pulls those. The caller
+    /// has the stack's lock.
+    pub async fn facts_of_update(
+        &self,
+        name: &str,
+        digests: &BTreeMap<String, String>,
+    ) -> Result<Facts> {
+        let history = self.history(name).await?;
+        let contents = history.stable().ok_or_else(|| StackError::LostText(name.to_owned()))?;
+        self.remove_preflights(name).await?;
+        let state = self.state(name).await?;
+
+        let (mut stack, mut pins) =
+            (Stack { name: name.to_owned(), ..Stack::default() }, BTreeMap::new());
+        for released in &contents.services {
+            let mut service = self.released_service(name, contents, released).await?;
+            stack.is_isolated |= service.file.values(SECTION, "Networks").next().is_some();
+            let Some(digits) = digests.get(&released.unit) else { continue };
+
+            let refusal = |why| StackError::NotUpdated(released.unit.clone(), why);
+            let old = released.image.as_ref().filter(|_| !state.is_changed(&service));
+            let parts = old
+                .zip(image::with_digest(&released.tag, digits))
+                .zip(stamped(&service.file, digits));
+            let ((old, reference), file) =
+                parts.ok_or_else(|| refusal(UpdateObstacle::OtherVersion))?;
+
+            let jobs =
+                [Preflight::new(&service, state.place(&service), &["get", &reference, "missing"])];
+            let answer = self
+                .run(&jobs)
+                .await?
+                .remove(0)
+                .map_err(|why| images::not_pulled(&jobs[0], why))?;
+            // These two are a part of the unit, which only its Compose file can give anew.
+            let new = images::pin_of(&answer, &reference, None)
+                .filter(|new| (&new.volumes, new.has_check) == (&old.volumes, old.has_check));
+            pins.insert(
+                service.key.clone(),
+                new.ok_or_else(|| refusal(UpdateObstacle::OtherImage))?,
+            );
+
+            service.file = file;
+            stack.services.push(service);
+        }
+        if let Some(unit) = digests.keys().find(|unit| contents.service(unit).is_none()) {
+            return Err(StackError::NotUpdated(unit.clone(), UpdateObstacle::OtherVersion));
+        }
+
+        let secrets = secrets::existing(self, &stack).await?;
+        let (prunes, has_files, origin, returns_to, successors) = Default::default();
+        let images = Images::released(pins);
+        Ok(Facts {
+            stack,
+            state,
+            prunes,
+            history,
+            has_files,
+            origin,
+            returns_to,
+            successors,
+            images,
+            secrets,
+        })
+    }
+}
+
+/// Returns a unit as its Compose file gives it for another digest. So the next deploy of that file changes nothing.
+pub(crate) fn stamped(file: &UnitFile, digits: &str) -> Option<UnitFile> {
+    let mut lines = file.without("Unit", STAMP_KEY).options().to_vec();
+    let at = lines.iter().position(|line| line.name == AUTO_UPDATE_KEY)?;
+    let (name, value) = (STAMP_KEY.to_owned(), format!("{digits:.STAMP_DIGITS$}"));
+    lines.insert(at, UnitOption { name, value, ..lines[at].clone() });
+    UnitFile::from_options(lines).ok()
+}
