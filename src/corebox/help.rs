@@ -7,7 +7,7 @@ use clap::Command;
 const GROUPS: [(&str, &str); 8] = [
     (
         "Run an application, by default that of the Compose file in this directory",
-        "deploy ps logs exec run cp proxy stop start restart scale rollback promote history why destroy",
+        "deploy ps logs stats outdated exec run cp proxy stop start restart scale rollback promote history why destroy",
     ),
     ("Keep its data and secrets", "data env secret login backups"),
     ("Watch a cluster", "status events dashboard exporter"),
@@ -16,7 +16,7 @@ const GROUPS: [(&str, &str); 8] = [
     ("Change this machine", "boot reset kubernetes"),
     (
         "Called by the system's units",
-        "deploy-agent dns-keeper extensions memory-guard notifier prune-images trust-agent",
+        "deploy-agent dns-keeper extensions log-shipper memory-guard notifier prune-images trust-agent",
     ),
     ("Applets", ""),
 ];

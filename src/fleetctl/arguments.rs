@@ -62,6 +62,8 @@ pub(crate) enum ArgumentError {
     NoCompose(&'static str),
     #[error("`--canary` and `--blue-green` are for the unit file of one service")]
     HeldStack,
+    #[error("`--since` is later than `--until`")]
+    BackwardTimes,
     #[error("name either Compose files, or units; `deploy` takes one unit")]
     MixedFiles,
     #[error("there is no Compose file in this directory or above it")]

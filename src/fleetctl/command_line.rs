@@ -13,6 +13,7 @@ pub(crate) use crate::commands::command;
 use crate::data;
 use crate::data::backups;
 use crate::secret;
+use crate::services::logs::Selection;
 use crate::settings::Settings;
 use crate::shell::terminal::Tty;
 use crate::stack::compose_files::is_compose;
@@ -393,6 +394,7 @@ impl Arguments<'_> {
             follows: self.is_set("follow"),
             as_root: self.is_set("sudo"),
             prefers_calls: false,
+            selection: Selection::default(),
         })
     }
 

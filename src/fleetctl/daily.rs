@@ -12,8 +12,12 @@ use crate::carry_out;
 use crate::command_line::{Invocation, Operation};
 use crate::commands::{self, env_file, no_block, since, stack_name};
 use crate::complete;
+use crate::data::backups::now;
+use crate::outdated::OutdatedOptions;
 use crate::services::copying::Copying;
+use crate::services::logs::{Selection, parse_statuses};
 use crate::services::proxy::Ports;
+use crate::services::stats::StatsOptions;
 use crate::settings::Settings;
 use crate::shell::terminal::Tty;
 use crate::stack::compose_files::{Disk, is_compose};
@@ -23,6 +27,7 @@ use crate::units::remote::JournalOptions;
 use base::cli::environment;
 use base::cli::output::{Output, format_argument};
 use base::exit::{Exit, with_hint};
+use fleet_api::wire::logs;
 use fleet_api::wire::one_off::OneOff;
 use fleet_api::wire::service_api::ServiceChange;
 use stacks::compose;
@@ -33,20 +38,15 @@ const FILE_NAMES: [&str; 4] =
 /// Verbs of `data` that take a stack.
 const OF_STACKS: [&str; 6] = ["backup", "backups", "restore", "check", "purge", "cancel"];
 /// Verbs that change nothing.
-const READING: [&str; 6] = ["ps", "logs", "history", "why", "backups", "list"];
+const READING: [&str; 8] = ["ps", "logs", "stats", "outdated", "history", "why", "backups", "list"];
 const LOG_LINES: u32 = 100;
+const DAY_SECONDS: u64 = 24 * 3_600;
 
 pub fn commands() -> Vec<Command> {
     let fleetctl = commands::command();
     // Its abbreviations stay its own.
     let of_fleetctl =
         |name| fleetctl.find_subcommand(name).cloned().unwrap_or_default().alias(None);
-    let subject = || {
-        let help =
-            "A service, a stack or a Compose file [default: the Compose file of this directory]";
-        Arg::new("name").value_name("NAME").help(help)
-    };
-    let verb = |name, about| Command::new(name).about(about).arg(subject());
     let service = || {
         subject()
             .value_name("SERVICE")
@@ -67,10 +67,6 @@ pub fn commands() -> Vec<Command> {
     let version = Arg::new("number").value_name("NUMBER").value_parser(clap::value_parser!(u32));
 
     let on_subjects = [
-        verb("ps", "List the instances, with their machines and states")
-            .alias("top")
-            .args([switch("all").short('a').help("List those of all stacks"), format_argument()]),
-        verb("logs", "Show the logs of all instances, also of replaced ones").args(log_flags()),
         of_fleetctl("exec")
             .about("Run a command in a container that runs")
             .mut_arg("name", |_| service().index(1))
@@ -136,7 +132,7 @@ pub fn commands() -> Vec<Command> {
     let of_compose = [switch("detach").short('d').hide(true), switch("build").hide(true)];
     [deploy.alias("up").arg(file).args(of_compose)]
         .into_iter()
-        .chain(on_subjects.map(of_project))
+        .chain(overviews().into_iter().chain(on_subjects).map(of_project))
         .chain(others)
         .collect()
 }
@@ -146,12 +142,62 @@ fn of_project(verb: Command) -> Command {
     verb.args([stack_name(), env_file()])
 }
 
-fn log_flags() -> [Arg; 6] {
+fn subject() -> Arg {
+    let help = "A service, a stack or a Compose file [default: the Compose file of this directory]";
+    Arg::new("name").value_name("NAME").help(help)
+}
+
+fn verb(name: &'static str, about: &'static str) -> Command {
+    Command::new(name).about(about).arg(subject())
+}
+
+/// Returns the verbs that can also read all stacks at once.
+fn overviews() -> [Command; 4] {
+    let all = || switch("all").short('a').help("Take all stacks");
+    let until = || since().id("until").long("until").help("End at such a time");
+    [
+        verb("ps", "List the instances, with their machines and states")
+            .alias("top")
+            .args([all(), format_argument()]),
+        verb("logs", "Show the logs of services, also of lost machines, or with `--access` their requests")
+            .mut_arg("name", |name| {
+                name.num_args(1..).help("Services, stacks or a Compose file [default: the Compose file of this directory]")
+            })
+            .args(log_flags())
+            .args([until().conflicts_with("follow"), all()]),
+        verb("stats", "Show CPU, memory, disk, restarts and requests, now and for the last week")
+            .mut_arg("name", |name| {
+                name.help("A machine or a service, for its course; a stack [default: that of this directory, or all]")
+            })
+            .arg(since().help("Begin at this time, such as 2027-01-31T03:00:00Z, or `2h` ago [default: 1d]"))
+            .args([until(), all(), format_argument()]),
+        verb("outdated", "List the services whose images have newer versions").args([
+            switch("check").help("Ask the registries now, and not only once a day"),
+            all(),
+            format_argument(),
+        ]),
+    ]
+}
+
+fn log_flags() -> [Arg; 9] {
+    let pattern = |text: &str| logs::pattern(text).map(|_| text.to_owned());
     let lines = value("lines").short('n').visible_alias("tail").value_name("N");
     [
         switch("follow").short('f').help("Go on with new lines"),
         lines.help("Number of the last lines, or `all` [default: 100]"),
         since(),
+        value("grep")
+            .short('g')
+            .value_name("PATTERN")
+            .value_parser(pattern)
+            .allow_hyphen_values(true)
+            .help("Only lines with this regular expression; one without capitals matches any case"),
+        switch("access").help("Show the requests that the load balancers have got"),
+        value("status")
+            .value_name("CODE")
+            .value_parser(parse_statuses)
+            .requires("access")
+            .help("Only requests with this status, such as 404 or 5xx"),
         // Lines always have their times, and never colours.
         switch("timestamps").short('t').hide(true),
         switch("no-color").hide(true),
@@ -330,13 +376,39 @@ impl Arguments<'_> {
     }
 
     fn on_subject(&self, verb: &str) -> Result<(Subject, Verb), ArgumentError> {
-        let mut name = self.words("name").pop();
+        let mut names = self.words("name").into_iter();
+        let mut name = names.next();
+        let time = |flag| self.matches.try_get_one::<u64>(flag).ok().flatten().copied();
+        if time("since").zip(time("until")).is_some_and(|(since, until)| since > until) {
+            return Err(ArgumentError::BackwardTimes);
+        }
         let format = || self.matches.get_one("output").copied().unwrap_or_default();
         let (words, wait_limit) = (self.words("words"), self.wait_limit()?);
 
         let verb = match verb {
             "ps" => Verb::List(format()),
-            "logs" => Verb::Logs(self.journal(LOG_LINES)?),
+            "logs" => {
+                let selection = Selection {
+                    more: names.collect(),
+                    until: time("until"),
+                    grep: self.words("grep").concat(),
+                    access: self.is_set("access"),
+                    statuses: self.matches.get_one("status").copied(),
+                };
+                Verb::Logs(JournalOptions { selection, ..self.journal(LOG_LINES)? })
+            }
+            "stats" => {
+                let until = time("until");
+                let usual = until.unwrap_or_else(now).saturating_sub(DAY_SECONDS);
+                Verb::Stats(StatsOptions {
+                    since: time("since").unwrap_or(usual),
+                    until,
+                    format: format(),
+                })
+            }
+            "outdated" => {
+                Verb::Outdated(OutdatedOptions { checks: self.is_set("check"), format: format() })
+            }
             "why" if let Some(target) = self.words("to").pop() => Verb::WhyBlocked(target),
             "why" => {
                 Verb::Why(JournalOptions { prefers_calls: true, ..self.journal(JOURNAL_LINES)? })
@@ -384,7 +456,7 @@ impl Arguments<'_> {
         let file = name.take_if(|name| is_compose(name) && Path::new(name).is_file());
         let project = match self.project_or_stack(file) {
             _ if self.is_set("all") => None,
-            Err(ArgumentError::NoProject) if matches!(verb, Verb::List(_)) => None,
+            Err(ArgumentError::NoProject) if verb.takes_all() => None,
             // A broken file must not be in the way of a full name.
             Err(_) if name.is_some() && !self.has_project_flags() => None,
             project => Some(project?),

@@ -38,6 +38,7 @@ pub mod daily;
 mod data;
 pub mod delegated;
 mod dispatch;
+mod outdated;
 mod secret;
 mod services;
 mod session;
@@ -88,10 +89,16 @@ fn complete(
                     | Operation::Drain { moves_data: true, .. }
                     | Operation::OnSubject(
                         _,
-                        subjects::Verb::Destroy { .. } | subjects::Verb::Rollback(_)
+                        subjects::Verb::Destroy { .. }
+                            | subjects::Verb::Rollback(_)
+                            | subjects::Verb::Stats(_)
+                            | subjects::Verb::Outdated(_)
                     )
                     | Operation::Rollback(..)
                     | Operation::Env(..)
+            ) || matches!(
+                operation,
+                Operation::OnSubject(_, subjects::Verb::Logs(options)) if !options.selection.is_plain()
             );
             (settings, needs_store)
         }

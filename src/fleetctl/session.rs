@@ -15,6 +15,7 @@ use fleet_api::wire::api::{Machine, Unit};
 use fleet_api::wire::events::printable;
 use fleet_api::wire::names::mangle;
 use rpc::wire::scope::Scope;
+use rpc::wire::settings::Notice;
 use stacks::cluster::{Cluster, Vault, by_id};
 
 /// Result of a step. An error ends the process with this code.
@@ -31,13 +32,24 @@ pub(crate) struct Session {
     pub(crate) directory: PathBuf,
     /// Limits of the user, if a member runs the command for the role `deploy`.
     pub(crate) scope: Option<Scope>,
+    /// Event about the key of a service whose image could not be pulled.
+    pub(crate) refusal: Option<Notice>,
     machines: BTreeMap<String, Machine>,
 }
 
 impl Session {
     pub(crate) fn new(Connections { client, shells, vault }: Connections, output: Output) -> Self {
         let directory = std::env::current_dir().unwrap_or_default();
-        Self { client, shells, vault, output, directory, scope: None, machines: BTreeMap::new() }
+        Self {
+            client,
+            shells,
+            vault,
+            output,
+            directory,
+            scope: None,
+            refusal: None,
+            machines: BTreeMap::new(),
+        }
     }
 
     pub(crate) fn cluster(&self) -> Cluster {

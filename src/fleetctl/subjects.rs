@@ -6,8 +6,11 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::arguments::{Replace, WaitLimit};
+use crate::data::backups::now;
+use crate::outdated::OutdatedOptions;
 use crate::services::copying::Copying;
 use crate::services::proxy::Ports;
+use crate::services::stats::{Focus, StatsOptions};
 use crate::session::{CommandResult, Session};
 use crate::shell::terminal::Tty;
 use crate::stack::rollback::Rollback;
@@ -21,6 +24,7 @@ use fleet_api::wire::api::{Machine, UnitState};
 use fleet_api::wire::events::printable;
 use fleet_api::wire::names::short_name;
 use fleet_api::wire::one_off::OneOff;
+use fleet_api::wire::registry::Starts;
 use fleet_api::wire::service_api::{Condition, Instance, Service, ServiceChange};
 use fleet_api::wire::stack::stack_in_name;
 use fleet_api::wire::{JobState, built};
@@ -49,6 +53,8 @@ pub(crate) struct Subject {
 pub(crate) enum Verb {
     List(Format),
     Logs(JournalOptions),
+    Stats(StatsOptions),
+    Outdated(OutdatedOptions),
     Why(JournalOptions),
     /// Explains a connection to this target.
     WhyBlocked(String),
@@ -73,6 +79,14 @@ enum Meant {
     Service(Box<Service>),
     /// It may be an instance that is gone.
     Unit(String),
+}
+
+impl Verb {
+    /// Returns `true` if it takes all services where no Compose file is at hand.
+    pub(crate) const fn takes_all(&self) -> bool {
+        matches!(self, Self::List(_) | Self::Stats(_) | Self::Outdated(_))
+            || matches!(self, Self::Logs(options) if options.selection.access)
+    }
 }
 
 impl Subject {
@@ -167,8 +181,19 @@ impl Session {
     pub(crate) async fn on_subject(&mut self, subject: Subject, verb: Verb) -> CommandResult {
         let (is_named, here) =
             (subject.name.is_some(), subject.project.as_ref().map(|it| it.stack.clone()));
-        if is_named || here.is_some() || !matches!(verb, Verb::List(_)) {
+        if is_named || here.is_some() || !verb.takes_all() {
             self.permit(&subject.stack())?;
+        }
+        match (&verb, &subject.name) {
+            (Verb::Logs(options), _) if !options.selection.more.is_empty() => {
+                return self.logs_of_several(subject, options).await;
+            }
+            (Verb::Stats(options), Some(name))
+                if self.scope.is_none() && self.is_machine(name).await? =>
+            {
+                return Box::pin(self.stats(Focus::Machine(name.clone()), *options)).await;
+            }
+            _ => {}
         }
         let meant = self.meant(subject, matches!(verb, Verb::Logs(_))).await?;
         let name = meant.name();
@@ -191,6 +216,22 @@ impl Session {
         let work =
             async |session: &mut Self| Box::pin(session.on_meant(meant, verb, is_plain)).await;
         self.changing(&services, change, work).await
+    }
+
+    async fn logs_of_several(&mut self, first: Subject, options: &JournalOptions) -> CommandResult {
+        let (mut services, mut units) = (Vec::<Service>::new(), Vec::new());
+        for name in first.name.iter().chain(&options.selection.more) {
+            let subject = Subject { name: Some(name.clone()), project: first.project.clone() };
+            self.permit(&subject.stack())?;
+            match self.meant(subject, true).await? {
+                Meant::Unit(unit) => units.push(unit),
+                meant @ (Meant::Stack(..) | Meant::Service(_)) => services.extend(meant.services()),
+            }
+        }
+
+        services.sort_by(|one, other| one.name.cmp(&other.name));
+        services.dedup_by(|one, other| one.name == other.name);
+        self.logs(None, (services, units), options).await
     }
 
     /// Carries out `fleetctl rollback`.
@@ -220,10 +261,21 @@ impl Session {
         let (names, endless) = (std::slice::from_ref(&name), WaitLimit::Endless);
 
         match (verb, meant) {
-            (Verb::Logs(options), Meant::Unit(_)) => self.logs_of_unit(&name, &options).await,
             (Verb::Logs(options), meant) => {
                 let stack = matches!(meant, Meant::Stack(..)).then_some(&*name);
-                self.logs_of_services(stack, meant.services(), &options).await
+                let units = Vec::from_iter(matches!(meant, Meant::Unit(_)).then(|| name.clone()));
+                self.logs(stack, (meant.services(), units), &options).await
+            }
+            (Verb::Stats(options), Meant::Service(service)) => {
+                Box::pin(self.stats(Focus::Service(service), options)).await
+            }
+            (Verb::Stats(options), Meant::Stack(_, all)) => {
+                let is_whole = name.is_empty() && self.scope.is_none();
+                let focus = if is_whole { Focus::Cluster } else { Focus::Services(all) };
+                Box::pin(self.stats(focus, options)).await
+            }
+            (Verb::Outdated(options), meant @ (Meant::Stack(..) | Meant::Service(_))) => {
+                Box::pin(self.outdated(&meant.services(), options)).await
             }
             (Verb::Why(options), Meant::Unit(_)) => self.why(names, &options).await,
             (Verb::Why(options), meant) => self.why_of_services(&meant.services(), &options).await,
@@ -243,21 +295,7 @@ impl Session {
                 let services = meant.services().into_iter().rev().collect();
                 self.switch(services, ServiceChange::Start, limit).await
             }
-            (Verb::Restart, Meant::Stack(_, all)) if all.iter().any(|it| it.next.is_some()) => {
-                Err(self.refuse(format_args!(
-                    "{name} is being deployed; wait for that, or cancel it by a rollback"
-                )))
-            }
-            (Verb::Restart, Meant::Stack(_, all)) => {
-                let running =
-                    all.into_iter().rev().filter(|it| !it.is_job && !it.instances.is_empty());
-                match &running.map(|it| it.name).collect::<Vec<_>>()[..] {
-                    [] => Err(self.refuse(format_args!(
-                        "Nothing of {name} runs\nhint: `corebox start` starts it"
-                    ))),
-                    running => self.restart(running, endless).await,
-                }
-            }
+            (Verb::Restart, Meant::Stack(_, all)) => self.restart_stack(&name, all).await,
             (Verb::Restart, _) => self.restart(names, endless).await,
             (Verb::Destroy { is_agreed }, Meant::Stack(_, all)) => {
                 let services: Vec<_> = all.iter().map(|it| short_name(&it.name)).collect();
@@ -309,6 +347,21 @@ impl Session {
             (_, Meant::Unit(_)) => {
                 Err(self.refuse(format_args!("{name} is a unit, and this needs a service")))
             }
+        }
+    }
+
+    async fn restart_stack(&mut self, name: &str, all: Vec<Service>) -> CommandResult {
+        if all.iter().any(|it| it.next.is_some()) {
+            return Err(self.refuse(format_args!(
+                "{name} is being deployed; wait for that, or cancel it by a rollback"
+            )));
+        }
+
+        let running = all.into_iter().rev().filter(|it| !it.is_job && !it.instances.is_empty());
+        match &running.map(|it| it.name).collect::<Vec<_>>()[..] {
+            [] => Err(self
+                .refuse(format_args!("Nothing of {name} runs\nhint: `corebox start` starts it"))),
+            running => self.restart(running, WaitLimit::Endless).await,
         }
     }
 
@@ -380,13 +433,20 @@ impl Session {
         let machines = by_id(self.machines().await?);
         let mut rows = Vec::new();
         for service in services {
-            let row = |name: &str, version: Option<u32>, machine: &str, state: &str| {
-                let version = version.map_or("-".to_owned(), |number| number.to_string());
-                [name, &version, machine, &built::label(&service.image), state]
-                    .map(printable)
-                    .to_vec()
-            };
-            for Instance { unit, machine_id, version, condition, failure } in &service.instances {
+            let row =
+                |name: &str, version: Option<u32>, machine: &str, starts: Starts, state: &str| {
+                    let [version, restarts] = [version, starts.restarts]
+                        .map(|it| it.map_or("-".to_owned(), |number| number.to_string()));
+                    let up = starts
+                        .started_at
+                        .map_or("-".to_owned(), |time| uptime(now().saturating_sub(time)));
+                    [name, &version, machine, &built::label(&service.image), &up, &restarts, state]
+                        .map(printable)
+                        .to_vec()
+                };
+            for Instance { unit, machine_id, version, condition, failure, starts } in
+                &service.instances
+            {
                 let machine = machines.get(machine_id).map_or("-", Machine::name);
                 let why = if condition.is_ready() || failure.is_empty() {
                     String::new()
@@ -396,10 +456,16 @@ impl Session {
                 let works = service.is_job && *condition == Condition::Starting;
                 let state =
                     if works { format!("running{why}") } else { format!("{condition}{why}") };
-                rows.push(row(short_name(unit), *version, machine, &state));
+                rows.push(row(short_name(unit), *version, machine, *starts, &state));
             }
             if service.instances.is_empty() {
-                rows.push(row(short_name(&service.name), service.stable, "-", &why_idle(service)));
+                rows.push(row(
+                    short_name(&service.name),
+                    service.stable,
+                    "-",
+                    Starts::default(),
+                    &why_idle(service),
+                ));
             }
         }
 
@@ -410,13 +476,26 @@ impl Session {
                 "-",
                 machine,
                 &built::label(&service.image),
+                "-",
+                "-",
                 "one-off command",
             ];
             rows.push(row.map(printable).to_vec());
         }
 
         rows.sort_by_key(|row| row[0].split('@').next().map(str::to_owned));
-        self.print_table(&["NAME", "VERSION", "MACHINE", "IMAGE", "STATE"], &rows);
+        self.print_table(
+            &["NAME", "VERSION", "MACHINE", "IMAGE", "UP", "RESTARTS", "STATE"],
+            &rows,
+        );
         Ok(())
     }
+}
+
+/// Returns some seconds as `kubectl` shows an age.
+fn uptime(seconds: u64) -> String {
+    let units = [(86_400, 'd'), (3_600, 'h'), (60, 'm')];
+    let (length, unit) =
+        units.into_iter().find(|(length, _)| seconds >= 2 * length).unwrap_or((1, 's'));
+    format!("{}{unit}", seconds / length)
 }

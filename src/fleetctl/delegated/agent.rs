@@ -1,4 +1,5 @@
-//! `corebox deploy-agent`, the program of `corebox-deploy.service`: it gives each call of the role `deploy` a process.
+//! `corebox deploy-agent`, the program of `corebox-deploy.service`: it gives each call of the role `deploy` a process,
+//! and runs the [`Checker`] of images.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,6 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::delegated::command;
 use crate::delegated::messages::{Reply, line_of};
+use crate::outdated::checker::Checker;
 use base::cli::{BINARY, daemon};
 use base::exit::Exit;
 use base::host::{Host as _, Linux};
@@ -34,7 +36,7 @@ const END_TIMEOUT: Duration = Duration::from_secs(30);
 pub fn command() -> Command {
     let parse = |text: &str| serde_json::from_str::<Deployer>(text);
     Command::new(NAME)
-        .about("Run the commands of the role `deploy` on a member; its unit runs this")
+        .about("Run the commands of the role `deploy`, and update images; its unit runs this")
         .arg(Arg::new("for").long("for").value_parser(parse).hide(true))
 }
 
@@ -47,19 +49,21 @@ pub fn run(matches: &ArgMatches) -> Exit {
     daemon::start_logging("info");
     daemon::run_on(1, async |stop| {
         let tasks = Tasks::default();
-        if let Err(why) = answer_calls(&tasks) {
-            tracing::error!(%why, "cannot take calls");
+        let local = Vault::local().and_then(|vault| Ok((vault, Linux::default().machine_id()?)));
+        let Ok((vault, machine)) =
+            local.inspect_err(|why| tracing::error!(%why, "cannot take calls"))
+        else {
             return Exit::Failure;
-        }
+        };
+        answer_calls(vault.clone(), machine.clone(), &tasks);
 
-        stop.cancelled().await;
+        stop.run_until_cancelled(Box::pin(Checker::local(vault, machine).run(&tasks))).await;
         tasks.drain(STOP_GRACE).await.ok();
         Exit::Ok
     })
 }
 
-fn answer_calls(tasks: &Tasks) -> io::Result<()> {
-    let (Vault { keys, trust }, machine) = (Vault::local()?, Linux::default().machine_id()?);
+fn answer_calls(Vault { keys, trust }: Vault, machine: String, tasks: &Tasks) {
     let callee = Callee { keys, net: trust.http.net().clone(), machine, topic: Topic::Stacks };
     let by_name = Mutex::new(BTreeMap::new());
 
@@ -85,7 +89,6 @@ fn answer_calls(tasks: &Tasks) -> io::Result<()> {
             }
         }
     });
-    Ok(())
 }
 
 /// Joins a call with a new process, until that has ended.

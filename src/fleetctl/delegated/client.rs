@@ -77,7 +77,7 @@ impl Session {
         let work = match operation {
             Operation::DeployStack(deploy) => Some(self.pack(*deploy).await?),
             Operation::OnSubject(subject, verb) => {
-                Action::of(verb).map(|it| Work::OnSubject(subject, it))
+                Action::of(verb).map(|it| Work::OnSubject(subject, Box::new(it)))
             }
             _ => None,
         };

@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 use crate::arguments::WaitLimit;
 use crate::command_line::Operation;
 use crate::delegated::parcel::Parcel;
+use crate::outdated::OutdatedOptions;
+use crate::services::stats::StatsOptions;
 use crate::stack::locks::Queue;
 use crate::stack::rollback::Rollback;
 use crate::stack::{Extent, StackDeploy, Supply};
@@ -45,7 +47,7 @@ pub(crate) struct Command {
 #[serde(rename_all = "camelCase")]
 pub(crate) enum Work {
     Deploy(Box<Deploy>),
-    OnSubject(Subject, Action),
+    OnSubject(Subject, Box<Action>),
 }
 
 /// The fields of [`StackDeploy`].
@@ -69,6 +71,8 @@ pub(crate) struct Deploy {
 pub(crate) enum Action {
     List(Format),
     Logs(JournalOptions),
+    Stats(StatsOptions),
+    Outdated(OutdatedOptions),
     History(Format),
     Restart,
     Scale(u32, WaitLimit),
@@ -126,6 +130,8 @@ impl Action {
         Some(match verb {
             Verb::List(format) => Self::List(format),
             Verb::Logs(options) => Self::Logs(options),
+            Verb::Stats(options) => Self::Stats(options),
+            Verb::Outdated(options) => Self::Outdated(options),
             Verb::History(format) => Self::History(format),
             Verb::Restart => Self::Restart,
             Verb::Change(ServiceChange::Scale(count), limit) => Self::Scale(count, limit),
@@ -149,6 +155,8 @@ impl Action {
         match self {
             Self::List(format) => Verb::List(format),
             Self::Logs(options) => Verb::Logs(options),
+            Self::Stats(options) => Verb::Stats(options),
+            Self::Outdated(options) => Verb::Outdated(options),
             Self::History(format) => Verb::History(format),
             Self::Restart => Verb::Restart,
             Self::Scale(count, limit) => Verb::Change(ServiceChange::Scale(count), limit),

@@ -10,4 +10,5 @@ pub(crate) mod one_off;
 pub(crate) mod proxy;
 pub(crate) mod reach;
 pub(crate) mod replaced;
+pub(crate) mod stats;
 pub(crate) mod why_blocked;

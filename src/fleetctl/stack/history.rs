@@ -8,7 +8,7 @@ use base::clock::Timestamp;
 use fleet_api::wire::built;
 use fleet_api::wire::events::printable;
 use fleet_api::wire::stack::service_key;
-use fleet_api::wire::stack_api::{Footing, History};
+use fleet_api::wire::stack_api::Footing;
 use fleet_api::wire::stack_record::{ReleasedService, StackRelease};
 
 const HEADERS: [&str; 6] = ["RELEASE", "DEPLOYED", "BY", "COMMIT", "CHANGES", "STATE"];
@@ -32,25 +32,13 @@ impl Session {
         let runs = if is_half { "runs in part" } else { "runs" };
         let row = |release| Row {
             release,
-            state: state(&history, release, runs),
+            state: history.record.state_of(release, runs),
             services: history.contents_of(release).map_or_default(|own| &own.services[..]),
         };
 
         let rows: Vec<_> = history.record.releases.iter().map(row).collect();
         self.output.listing(format, &Listing { headers: &HEADERS, rows: &rows, cells });
         Ok(())
-    }
-}
-
-/// `runs` is the state of the stable release.
-fn state(History { record, .. }: &History, release: &StackRelease, runs: &str) -> String {
-    let is_under_way = record.next().is_some_and(|next| next.number == release.number);
-    match (&*release.failure, is_under_way) {
-        ("", true) => "is being deployed".to_owned(),
-        ("", false) if record.stable == Some(release.number) => runs.to_owned(),
-        ("", false) => "was replaced".to_owned(),
-        (failure, true) => format!("is being undone: {failure}"),
-        (failure, false) => format!("has failed: {failure}"),
     }
 }
 

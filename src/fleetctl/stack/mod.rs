@@ -30,8 +30,11 @@ use crate::stack::building::Order;
 use crate::stack::compose_files::Disk;
 use crate::stack::locks::Queue;
 use base::cli::consent::Consent;
+use fleet_api::wire::outdated::updates_itself;
 use fleet_api::wire::service_api::Service;
 use fleet_api::wire::{built, image, lock};
+use rpc::document;
+use rpc::wire::settings::Notice;
 use stacks::apply::{apply, destroy};
 use stacks::changes::Difference;
 use stacks::compose::{self, Access, Files, Found, Known, Request};
@@ -97,7 +100,38 @@ impl Session {
         let work = async |session: &mut Self| {
             Box::pin(session.deploy_alone((&name, &sources), &deploy)).await
         };
-        self.releasing(&name, (deploy.queue, "Error deploying"), work).await
+        let result = self.releasing(&name, (deploy.queue, "Error deploying"), work).await;
+
+        // Such a deploy leaves no release, and so no other trace.
+        if let Some((notice, vault)) = self.refusal.take().zip(self.vault.as_ref())
+            && deploy.extent == Extent::Whole
+        {
+            let subject = format!("{}.{name}", notice.subject);
+            document::post(&*vault.keys, &Notice { subject, ..notice }).await.ok();
+        }
+        result
+    }
+
+    /// Gives some units of a stack new digests, if that loses nothing. `before_commit` has the last word.
+    pub(crate) async fn update_stack(
+        &mut self,
+        stack: &str,
+        digests: &BTreeMap<String, String>,
+        before_commit: impl Future<Output = Result<(), String>>,
+    ) -> CommandResult {
+        let work = async |session: &mut Self| {
+            let (cluster, consent) = (session.cluster(), Consent::yes(false));
+            let facts = session.told(cluster.facts_of_update(stack, digests).await)?;
+            let differences = session.check(&facts, consent).await?;
+            session.get_consent(&facts, &differences, consent).await?;
+
+            let tried = facts.try_out(&cluster, session).await;
+            session.told(tried)?;
+            session.safeguard(&facts, true).await?;
+            before_commit.await.map_err(|why| session.refuse(why))?;
+            session.release(&facts, WaitLimit::Endless).await
+        };
+        self.releasing(stack, (Queue::Wait, "Error updating"), work).await
     }
 
     /// Refuses the fleet of CoreOS before a lock is taken there.
@@ -224,6 +258,10 @@ impl Session {
         if let Some(scope) = &self.scope {
             let confined = facts.confine(&cluster, scope).await;
             self.told(confined)?;
+        }
+        if facts.changed().any(|service| updates_itself(&service.file)) {
+            let machines: Vec<_> = facts.state.machines.values().cloned().collect();
+            self.caller_for("`AutoUpdate`", &machines)?;
         }
         let checked = facts.check(&cluster, self).await;
         self.told(checked)?;

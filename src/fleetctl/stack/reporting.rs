@@ -7,6 +7,7 @@ use crate::session::{CommandResult, Session, fail_with};
 use crate::stack::other_losses;
 use base::exit::Exit;
 use fleet_api::wire::service::SECTION;
+use rpc::wire::settings::Notice;
 use stacks::apply::Observer;
 use stacks::changes::Difference;
 use stacks::compose::Stack;
@@ -40,6 +41,10 @@ impl Observer for Session {
     fn fail(&mut self, error: StackError) -> Exit {
         if let StackError::File(notes) = &error {
             return self.tell(notes).err().unwrap_or(Exit::Failure);
+        }
+        if let StackError::NotPulled { image, key, why, .. } = &error {
+            let text = format!("is not deployed, since its image {image} cannot be pulled: {why}");
+            self.refusal = Some(Notice { is_warning: true, ..Notice::new("service", key, text) });
         }
         fail_with(&error, &mut self.output)
     }

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::columns::{Ids, is_global, machine_label};
+use crate::services::logs::Selection;
 use crate::services::replaced::Wanted;
 use crate::session::{CommandResult, Session};
 use crate::shell::terminal::Tty;
@@ -41,6 +42,9 @@ pub(crate) struct JournalOptions {
     pub(crate) as_root: bool,
     /// `true` if `why` asks the machine by a call. `fleetctl` prints what journalctl does, by ssh.
     pub(crate) prefers_calls: bool,
+    /// A member of 0.3.0 refuses it.
+    #[serde(default, skip_serializing_if = "Selection::is_plain")]
+    pub(crate) selection: Selection,
 }
 
 impl JournalOptions {

@@ -118,6 +118,11 @@ fn record_survives_deploys_a_failed_migration_a_move_and_destroy() {
         desk.run("fleetctl data forget --yes notes_data; FLEETCTL_ENDPOINT=x:1 corebox --context shop ps app | grep db.app");
     });
     steps.step("releases.md", || desk.page("releases.md", "daily"));
+    steps.step("history.md and images.md", || {
+        desk.page("history.md", "history");
+        desk.page("images.md", "history");
+        desk.run("corebox destroy --yes blog");
+    });
     steps.step("a webhook gets a test", || {
         notifications::set_up(&desk.operator, cluster.machine(1).ssh());
     });
