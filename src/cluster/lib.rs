@@ -16,6 +16,7 @@ pub mod cli;
 mod error;
 mod install;
 mod itself;
+pub mod log_receiver;
 mod machines;
 mod settings;
 pub mod store;

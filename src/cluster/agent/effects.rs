@@ -18,8 +18,10 @@ use base::env_file;
 use base::exit::chain;
 use base::host::Program;
 use provision::wire::kept::SettingsCopy;
+use rpc::wire::requests::ACCESS_LOG_SETTING;
 use rpc::wire::settings::{
-    ACME, BACKUP, BACKUP_KEEP, BALANCER_HOOK, DNS, REBOOT_WINDOW, RebootWindow, UPDATE_SERVER,
+    ACCESS_LOG, ACME, BACKUP, BACKUP_KEEP, BALANCER_HOOK, DNS, REBOOT_WINDOW, RebootWindow,
+    SHIP_LOGS, UPDATE_SERVER,
 };
 use update::engine::config::OF_CLUSTER as UPDATE_CONF;
 use update::engine::orders::{Orders, PATH as UPDATE_ORDERS};
@@ -28,6 +30,7 @@ use update::engine::orders::{Orders, PATH as UPDATE_ORDERS};
 pub(crate) const BACKUP_OF_CLUSTER: &str = "/etc/corebox/settings/backup.env";
 const VULCAND_ENV: &str = "/etc/corebox/settings/vulcand.env";
 const NOTIFIER_ENV: &str = "/etc/corebox/settings/notify.env";
+const SHIPPER_ENV: &str = "/etc/corebox/settings/ship-logs.env";
 /// It changes with the settings that `corebox-dns.service` reads from the store, and starts that unit.
 const DNS_MARK: &str = "/etc/corebox/settings/dns";
 /// Timeout for a call of `systemctl` or `sshd`. None waits for a job.
@@ -42,11 +45,12 @@ pub(super) enum Reader {
     BackupTimer,
     Notifier,
     DnsKeeper,
+    LogShipper,
     Docker,
 }
 
 /// Returns the files with variables. One without any is removed.
-fn variable_files(copy: &SettingsCopy, has_backups: bool) -> [(&'static str, String, u32); 6] {
+fn variable_files(copy: &SettingsCopy, has_backups: bool) -> [(&'static str, String, u32); 7] {
     let settings = &copy.settings;
     let (mut update, mut backup, mut vulcand) = (Vec::new(), Vec::new(), Vec::new());
 
@@ -79,6 +83,9 @@ fn variable_files(copy: &SettingsCopy, has_backups: bool) -> [(&'static str, Str
         .filter_map(|(key, _)| copy.secrets.get(&settings.get(key)?.secret));
     let notifier = urls.flat_map(Clone::clone).collect();
 
+    let receiver = settings.get(&SHIP_LOGS).and_then(|own| copy.secrets.get(&own.secret));
+    let shipper = receiver.into_iter().flat_map(Clone::clone).collect();
+
     let serials =
         [DNS.name, BALANCER_HOOK.name].into_iter().filter(|_| settings.follows_balancers());
     let serials = serials
@@ -87,6 +94,7 @@ fn variable_files(copy: &SettingsCopy, has_backups: bool) -> [(&'static str, Str
     [
         (DNS_MARK, serials.collect(), 0o644),
         (NOTIFIER_ENV, notifier, 0o600),
+        (SHIPPER_ENV, shipper, 0o600),
         (UPDATE_CONF, update, 0o644),
         (UPDATE_ORDERS, Orders::variables(settings), 0o644),
         (BACKUP_OF_CLUSTER, backup, 0o600),
@@ -140,9 +148,20 @@ impl Agent {
         let lacks_keys = !backup.secret.is_empty() && !copy.secrets.contains_key(&backup.secret);
         let has_backups = self.root.at(BACKUP_SETTINGS).exists();
 
+        let awaits_receiver = copy
+            .settings
+            .secrets()
+            .iter()
+            .any(|name| copy.settings.shares_secret(name) && !copy.secrets.contains_key(name));
+
+        // vulcand looks at this file by itself.
+        let seconds = copy.settings.get(&ACCESS_LOG).map(|seconds| format!("{seconds}\n"));
+        self.put(ACCESS_LOG_SETTING, seconds.as_ref().map(String::as_bytes), 0o644)?;
+
         for (path, text, mode) in variable_files(copy, has_backups) {
             // The earlier place stays in use meanwhile.
-            if lacks_keys && path == BACKUP_OF_CLUSTER {
+            if (lacks_keys && path == BACKUP_OF_CLUSTER) || (awaits_receiver && path == SHIPPER_ENV)
+            {
                 continue;
             }
             let content = Some(text.as_bytes()).filter(|text| !text.is_empty());
@@ -151,6 +170,7 @@ impl Agent {
                 let is_of_updates = [UPDATE_CONF, UPDATE_ORDERS].contains(&path);
                 pending.extend(is_of_updates.then_some(Reader::UpdateEngine));
                 pending.extend((path == NOTIFIER_ENV).then_some(Reader::Notifier));
+                pending.extend((path == SHIPPER_ENV).then_some(Reader::LogShipper));
                 pending.extend((path == DNS_MARK).then_some(Reader::DnsKeeper));
                 pending.extend((path == BACKUP_OF_CLUSTER).then_some(Reader::BackupTimer));
             }
@@ -174,6 +194,7 @@ impl Agent {
             Reader::BackupTimer => ("start", "etcd-backup.timer"),
             Reader::Notifier => ("restart", "corebox-notifier.service"),
             Reader::DnsKeeper => ("restart", "corebox-dns.service"),
+            Reader::LogShipper => ("restart", "corebox-log-shipper.service"),
             Reader::Docker => ("try-reload-or-restart", "docker.service"),
         };
         // A masked unit reads nothing, and `systemctl` refuses any job for it.

@@ -79,7 +79,9 @@ impl<'a> Keeper<'a> {
             if !found.authorities.is_disjoint(&copy.authorities) {
                 copy.settings.merge(&found.settings);
                 copy.authorities.extend(found.authorities);
-                copy.secrets.extend(found.secrets.into_iter().filter(|_| has_secret));
+                let is_own =
+                    |(name, _): &(String, _)| has_secret || found.settings.shares_secret(name);
+                copy.secrets.extend(found.secrets.into_iter().filter(is_own));
             }
         }
 
@@ -128,7 +130,7 @@ impl<'a> Keeper<'a> {
                 self.copy.settings.merge(&Settings::parse(text.unwrap_or_default()));
             }
 
-            if self.has_secret && (text.is_some() || !is_shared) {
+            if text.is_some() || !is_shared {
                 let shared = self.share(&store).await;
                 if let Some(error) = shared.as_ref().err().filter(|_| is_shared) {
                     tracing::warn!(why = chain(error), "settings not exchanged; retrying");
@@ -151,8 +153,13 @@ impl<'a> Keeper<'a> {
         Ok((!is_open).then_some(store))
     }
 
-    /// Gets the secrets of the settings, and gives the store the entries that it lacks.
+    /// Gets the secrets of the settings. A machine with the secret also gives the store the entries that it lacks.
     async fn share(&mut self, store: &Store) -> Result<()> {
+        if !self.has_secret {
+            self.copy.settings = self.copy.settings.for_machine(false);
+            return settings::fetch_secrets(store, &mut self.copy).await;
+        }
+
         let mut draft = Draft::read(store).await?;
         self.copy.settings.merge(&draft.before);
         let fetched = settings::fetch_secrets(store, &mut self.copy).await;

@@ -15,16 +15,18 @@ use base::route::options::LETS_ENCRYPT;
 use rpc::document;
 use rpc::wire::prefixes::ISSUERS;
 use rpc::wire::report::sentence;
+use rpc::wire::requests::ACCESS_LOG_SECONDS_MAX;
 use rpc::wire::settings::{
-    ACME, ACME_DIRECTORY, BACKUP, BACKUP_KEEP, FIREWALL, HEARTBEAT, Key, LOCAL_BACKUPS, MEMBERS,
-    NOTIFY, REBOOT_WINDOW, REGISTRY_MIRROR, Settings, UPDATE_SERVER,
+    ACCESS_LOG, ACME, ACME_DIRECTORY, BACKUP, BACKUP_KEEP, FIREWALL, HEARTBEAT, Key, LOCAL_BACKUPS,
+    MEMBERS, NOTIFY, REBOOT_WINDOW, REGISTRY_MIRROR, SHIP_LOGS, Settings, UPDATE_SERVER,
 };
 
 /// Settings that the config of a worker has too.
 const OF_WORKERS: [&str; 4] =
     [UPDATE_SERVER.name, REBOOT_WINDOW.name, REGISTRY_MIRROR.name, FIREWALL.name];
 /// Settings that no config has.
-const OF_NO_CONFIG: [&str; 3] = [LOCAL_BACKUPS.name, NOTIFY.name, HEARTBEAT.name];
+const OF_NO_CONFIG: [&str; 5] =
+    [LOCAL_BACKUPS.name, NOTIFY.name, HEARTBEAT.name, ACCESS_LOG.name, SHIP_LOGS.name];
 
 /// Values of a config by the names of the settings. One that is missing is off.
 pub(crate) type Configured = BTreeMap<String, String>;
@@ -135,6 +137,8 @@ impl Facts {
             BACKUPS_KEPT.to_string()
         } else if key == BACKUP_KEEP.name {
             "all".to_owned()
+        } else if key == ACCESS_LOG.name {
+            values::shown_seconds(ACCESS_LOG_SECONDS_MAX)
         } else {
             OFF.to_owned()
         };

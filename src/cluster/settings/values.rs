@@ -5,6 +5,7 @@ use std::path::{Component, Path};
 
 use crate::admin::configs::{BACKUPS_KEPT, S3_VARIABLES};
 use crate::error::{CommandError, Result, invalid};
+use crate::log_receiver::{self, LogReceiver};
 use crate::settings::in_force::Configured;
 use crate::settings::zones;
 use crate::webhook::{self, Webhook};
@@ -14,16 +15,17 @@ use base::host::Linux;
 use base::url::Url;
 use provision::wire::kept::SettingsCopy;
 use rpc::wire::firewall::{self, Firewall, FirewallSetting, OPENINGS_MAX, Opening};
+use rpc::wire::requests::ACCESS_LOG_SECONDS_MAX;
 use rpc::wire::settings::{
-    ACME, ACME_DIRECTORY, BACKUP, BACKUP_KEEP, BALANCER_HOOK, Backup, DATA_BACKUPS, DNS, FIREWALL,
-    HEARTBEAT, ISOLATE_STACKS, Key, LOCAL_BACKUPS, MEMBERS, NOTIFY, REBOOT_WINDOW, REGISTRY_MIRROR,
-    RebootWindow, SSH_KEYS, SealedUrl, Settings, UPDATE_SERVER,
+    ACCESS_LOG, ACME, ACME_DIRECTORY, BACKUP, BACKUP_KEEP, BALANCER_HOOK, Backup, DATA_BACKUPS,
+    DNS, FIREWALL, HEARTBEAT, ISOLATE_STACKS, Key, LOCAL_BACKUPS, MEMBERS, NOTIFY, REBOOT_WINDOW,
+    REGISTRY_MIRROR, RebootWindow, SHIP_LOGS, SSH_KEYS, SealedUrl, Settings, UPDATE_SERVER,
 };
 
 /// Name of the setting that replaces all ssh keys.
 pub(crate) const SSH: &str = "ssh-keys";
 /// Names of the settings, each with the form of its value.
-pub(crate) const FORMS: [(&str, &str); 17] = [
+pub(crate) const FORMS: [(&str, &str); 19] = [
     (SSH, "FILE[,FILE]…"),
     (MEMBERS.name, "NUMBER"),
     (BACKUP.name, "s3://BUCKET/PREFIX, with the keys in AWS_*; DIRECTORY; off"),
@@ -50,9 +52,18 @@ pub(crate) const FORMS: [(&str, &str); 17] = [
         "URL of a webhook for problems; slack+, ntfy+, discord+ or teams+URL for their formats; off",
     ),
     (HEARTBEAT.name, "URL that is called each minute while all is well; off"),
+    (
+        ACCESS_LOG.name,
+        "TIME for which balancers keep their access logs, such as 24h, up to 7d; off",
+    ),
+    (
+        SHIP_LOGS.name,
+        "syslog://HOST, syslog+tls://HOST, or otlp+URL with any headers in COREBOX_LOG_HEADERS: the receiver of all logs; off",
+    ),
 ];
 /// Settings with a URL that is a secret, each with its variable.
-const SEALED_URLS: [(&Key<SealedUrl>, &str); 3] = [
+const SEALED_URLS: [(&Key<SealedUrl>, &str); 4] = [
+    (&SHIP_LOGS, log_receiver::URL_VARIABLE),
     (&NOTIFY, webhook::SETTINGS[0].1),
     (&HEARTBEAT, webhook::SETTINGS[1].1),
     (&BALANCER_HOOK, zones::HOOK_VARIABLE),
@@ -105,12 +116,12 @@ pub(crate) fn set(copy: &mut SettingsCopy, (name, text): (&str, &str), now: u64)
     } else if let Some((key, variable)) = SEALED_URLS.iter().find(|(key, _)| key.name == name) {
         let mut sealed = SealedUrl::default();
         if let Some(url) = given {
-            sealed.host =
-                url.parse::<Webhook>().or_else(|why| invalid(format!("`{name}`: {why}")))?.host();
+            let headers;
+            (sealed.host, headers) = host_and_headers(name, url)?;
             sealed.secret = format!("corebox-{name}-{}", hex::encode(base::random::secret::<4>()));
             let cluster =
                 LocalStore::of_etcdctl().context().map(|it| (webhook::CLUSTER, it.name.clone()));
-            let variables = cluster.into_iter().chain([(*variable, url.to_owned())]);
+            let variables = cluster.into_iter().chain(headers).chain([(*variable, url.to_owned())]);
             copy.secrets.insert(
                 sealed.secret.clone(),
                 variables.map(|(it, value)| (it.to_owned(), value)).collect(),
@@ -122,6 +133,8 @@ pub(crate) fn set(copy: &mut SettingsCopy, (name, text): (&str, &str), now: u64)
             return invalid(format!("`{name}` takes `on` or `off`"));
         }
         settings.set(key, &given.is_some(), now);
+    } else if name == ACCESS_LOG.name {
+        settings.set(&ACCESS_LOG, &given.map(log_seconds).transpose()?.unwrap_or(0), now);
     } else if name == REBOOT_WINDOW.name {
         settings.set(&REBOOT_WINDOW, &given.map(window).transpose()?.unwrap_or_default(), now);
     } else if name == ACME.name {
@@ -141,6 +154,33 @@ pub(crate) fn set(copy: &mut SettingsCopy, (name, text): (&str, &str), now: u64)
         settings.set(&UPDATE_SERVER, &given.map(url).transpose()?.unwrap_or_default(), now);
     }
     Ok(())
+}
+
+/// Checks the URL of one of the [`SEALED_URLS`]. Returns its host, and the variable with its headers if it has any.
+fn host_and_headers(name: &str, url: &str) -> Result<(String, Option<(&'static str, String)>)> {
+    let refused = |why: &dyn std::fmt::Display| CommandError::Invalid(format!("`{name}`: {why}"));
+    if name != SHIP_LOGS.name {
+        return Ok((url.parse::<Webhook>().map_err(|why| refused(&why))?.host(), None));
+    }
+
+    let receiver = url.parse::<LogReceiver>().map_err(|why| refused(&why))?;
+    let headers = environment::variable(log_receiver::HEADERS_VARIABLE);
+    receiver.headers(headers.as_deref().unwrap_or_default()).map_err(|why| refused(&why))?;
+    Ok((receiver.host(), headers.map(|text| (log_receiver::HEADERS_VARIABLE, text))))
+}
+
+fn log_seconds(text: &str) -> Result<u64> {
+    let seconds =
+        if text == ON { Some(ACCESS_LOG_SECONDS_MAX) } else { base::go_duration::age(text) };
+    let seconds = seconds.filter(|seconds| (60..=ACCESS_LOG_SECONDS_MAX).contains(seconds));
+    seconds.map_or_else(|| invalid("`access-log` takes a time from `1m` to `7d`, or `off`"), Ok)
+}
+
+/// Returns some seconds in their largest whole unit; nothing for none.
+pub(crate) fn shown_seconds(seconds: u64) -> String {
+    let units = [(86_400, 'd'), (3_600, 'h'), (60, 'm'), (1, 's')];
+    let unit = units.into_iter().find(|(length, _)| seconds > 0 && seconds.is_multiple_of(*length));
+    unit.map_or_default(|(length, unit)| format!("{}{unit}", seconds / length))
 }
 
 /// Returns a sentence for each kind of backups, and for DNS records, that a change gives up. `has_backups` is `true` if the store has been
@@ -171,6 +211,17 @@ pub(crate) fn losses(
     losses.extend(zones.chain(wildcards.map(|name| {
         format!("without a route of its own, {name} loses its records and its certificate")
     })));
+
+    let [kept, keeps] =
+        [before, after].map(|all| all.get(&ACCESS_LOG).unwrap_or(ACCESS_LOG_SECONDS_MAX));
+    if keeps < kept {
+        let part = if keeps == 0 {
+            String::new()
+        } else {
+            format!(" of more than {} ago", shown_seconds(keeps))
+        };
+        losses.push(format!("the balancers delete their access logs{part}"));
+    }
 
     let usual =
         configured.get(BACKUP_KEEP.name).and_then(|text| text.parse().ok()).unwrap_or(BACKUPS_KEPT);
@@ -230,8 +281,7 @@ fn mirror(text: &str) -> Result<String> {
 }
 
 pub(crate) fn window(text: &str) -> Result<RebootWindow> {
-    let mut parts = text.splitn(3, '/').map(|part| part.trim().to_owned());
-    let [start, length, zone] = [(); 3].map(|()| parts.next().unwrap_or_default());
+    let RebootWindow { start, length, zone } = RebootWindow::from_text(text);
     let is_zero = |one: &str| base::go_duration::parse(one.trim()).is_some_and(|it| it.is_zero());
     if start.is_empty() || length.is_empty() || length.split(',').any(is_zero) {
         return invalid(format!("`{text}` is not a window such as `Thu 04:00/1h`"));
@@ -350,6 +400,8 @@ fn shown(settings: &Settings, key: &str) -> String {
         if settings.get(own) == Some(true) { ON } else { OFF }.to_owned()
     } else if key == DNS.name {
         return settings.dns().map_or_default(|own| dns::setting::shown(&own));
+    } else if key == ACCESS_LOG.name {
+        shown_seconds(settings.get(&ACCESS_LOG).unwrap_or(0))
     } else if key == REBOOT_WINDOW.name {
         shown_window(&settings.get(&REBOOT_WINDOW).unwrap_or_default())
     } else if key == FIREWALL.name {
@@ -385,6 +437,8 @@ mod tests {
             "backup=off",
             "backup-keep=24",
             "local-backups=on",
+            "access-log=36h",
+            "access-log=off",
             "update-server=http://a:8000/v1/update/",
             "reboot-window=Thu 04:00, Sun 22:00/1h",
             "reboot-window=04:00/30m/UTC",
