@@ -1,10 +1,11 @@
-//! The promises `resources` and `clocks`: full disks, OOM kills and unsynchronized clocks of all machines. Pure.
+//! The promises `resources` and `clocks`: full and filling disks, OOM kills and unsynchronized clocks of all machines. Pure.
 
 use crate::names::{Names, listed};
 use crate::promises::{Promise, Row};
 use base::clock::Timestamp;
-use base::host::conditions::{Conditions, NEARLY_FULL_PERCENT, OomKills};
+use base::host::conditions::{Conditions, FillingDisk, NEARLY_FULL_PERCENT, OomKills};
 use fleet_api::wire::api::MachineConditions;
+use rpc::wire::report::sentence;
 
 /// Findings about the machine on which the command runs.
 #[derive(Default)]
@@ -25,9 +26,14 @@ pub(crate) fn rows(
     let this = this.unwrap_or_default();
     let (own, others): (Vec<_>, Vec<_>) =
         reported.into_iter().flatten().partition(|machine| machine.machine_id == this.id);
-    let oom_kills = own.first().and_then(|own| own.conditions.oom_kills);
-    let mut machines =
-        vec![("this machine", String::new(), Conditions { oom_kills, ..this.conditions })];
+    // Only fleet has the history that these need.
+    let Conditions { filling_disks, oom_kills, .. } =
+        own.first().map_or_default(|own| own.conditions.clone());
+    let mut machines = vec![(
+        "this machine",
+        String::new(),
+        Conditions { filling_disks, oom_kills, ..this.conditions },
+    )];
     machines.extend(others.into_iter().map(|other| {
         let host = if other.primary_ip.is_empty() { &other.machine_id } else { &other.primary_ip };
         (names.of(&other.machine_id), format!("ssh core@{host} "), other.conditions.clone())
@@ -42,6 +48,15 @@ pub(crate) fn rows(
             let path = if is_plain { &disk.path } else { "" };
             let command = format!("{ssh}df -h --output=source,size,pcent,ipcent,target {path}");
             resources.problem(format!("{name}: {disk}"), command);
+        }
+        for FillingDisk { path, hours } in &conditions.filling_disks {
+            let time = if *hours <= 1 { "an hour".to_owned() } else { format!("{hours} hours") };
+            resources.problem(
+                sentence(&format!(
+                    "{name}: the disk of {path} will be full within {time}, if it keeps growing"
+                )),
+                "corebox stats --all",
+            );
         }
         if let Some(OomKills { count, last }) = conditions.oom_kills {
             let last = Timestamp::from_secs(last).rfc3339();
@@ -90,7 +105,7 @@ mod tests {
     }
 
     fn full() -> Conditions {
-        let disk = DiskUse { path: "/".into(), bytes_percent: 100, inodes_percent: 1 };
+        let disk = DiskUse { path: "/".into(), bytes_percent: 100, ..DiskUse::default() };
         Conditions { full_disks: vec![disk], ..Conditions::default() }
     }
 

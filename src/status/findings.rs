@@ -15,6 +15,7 @@ use crate::notifier;
 use crate::promises::{Promise, Row};
 use crate::reports::{self, Present, SETTINGS_COMMAND};
 use crate::services;
+use crate::sites::Entrances;
 use crate::snapshots::LastSnapshot;
 use crate::standing::{self, STORE_COMMAND, Standing};
 use crate::table::Table;
@@ -23,6 +24,7 @@ use base::clock::Timestamp;
 use fleet::daemon::api::inventory::Inventory;
 use fleet::daemon::cluster::Cluster;
 use fleet_api::wire::events::Attendance;
+use fleet_api::wire::outdated::{ImageUpdate, Outdated};
 use fleet_api::wire::registry::MachineObject;
 use fleet_api::wire::service::is_dns_name;
 use fleet_api::wire::vitals::Vitals;
@@ -72,6 +74,9 @@ pub(crate) struct Findings {
     pub(crate) notifications: Values,
     pub(crate) dns: Values,
     pub(crate) lookups: Lookups,
+    /// No promise needs these.
+    pub(crate) outdated: Values,
+    pub(crate) entrances: Entrances,
 }
 
 /// Findings that change seldom.
@@ -158,6 +163,20 @@ impl Findings {
             }
         }
         Names::new(&inventory.machines, facts)
+    }
+
+    /// Returns the newer image of each service that has one, by the name of its unit.
+    pub(crate) fn image_updates(&self) -> BTreeMap<String, ImageUpdate> {
+        let record =
+            self.outdated.all().find_map(|text| serde_json::from_str::<Outdated>(text).ok());
+        let record = record.unwrap_or_default();
+        let services = self.cluster.services();
+
+        let current = |unit: &String| {
+            let pin = services.image_of(services.get(unit)?.stable()?);
+            Some((unit.clone(), record.of(unit, pin)?.clone()))
+        };
+        record.updates.keys().filter_map(current).collect()
     }
 
     /// Returns the hosts whose addresses matter: some of those of the services, while a machine is lost.

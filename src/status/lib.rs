@@ -1,8 +1,8 @@
-//! Shows a cluster: `corebox status`, `events`, `dashboard` and `exporter`, which only read, and the notifier.
+//! Shows a cluster: `corebox status`, `events`, `dashboard` and `exporter`, which only read. The notifier and the log shipper tell others.
 //!
 //! ```text
 //!   store ─▶ observer ─▶ findings ─────┬─▶ table of promises ─┬─▶ the screen, and the notifier
-//!   daemons of this machine ─▶ machine ┘                      └─▶ overview ─┬─▶ page, with `stacks` and `logs`
+//!   daemons of this machine ─▶ machine ┘                      └─▶ overview ─┬─▶ page, with `stacks`, `sites`, `charts` and `logs`
 //!                              └─▶ watcher ─▶ the machine's report          └─▶ metrics
 //! ```
 //! A row is unknown until evidence confirms it. `attendance`, `conditions`, `data_backups`, `directory`, `https`,
@@ -13,6 +13,7 @@
 //! **Not here:** the writer of events, which is fleet's leader.
 
 mod attendance;
+mod charts;
 pub mod cli;
 mod conditions;
 mod data_backups;
@@ -32,6 +33,8 @@ mod own_rows;
 mod promises;
 mod reports;
 mod services;
+mod shipper;
+mod sites;
 mod snapshots;
 mod stacks;
 mod standing;

@@ -19,6 +19,7 @@ use crate::own_rows;
 use crate::promises::{Promise, Row};
 use crate::reports::SETTINGS_COMMAND;
 use crate::services;
+use crate::shipper;
 use crate::snapshots::LastSnapshot;
 use crate::standing::{self, CONTEXT_COMMAND, STORE_COMMAND, Standing};
 use crate::table::Table;
@@ -116,6 +117,7 @@ pub(crate) async fn all(access: &Result<Arc<ClusterAccess>, String>) -> Table {
     let mut rows = vec![system, units(listed.as_ref(), &balancer, now), config];
     rows.extend(resources(this, inventory, &names, now));
     rows.extend(kubernetes.into_iter().chain(of_balancer(&balancer, keys, now)));
+    rows.extend(balancer.requests.into_iter().chain(is_on(shipper::UNIT).then(shipper::row)));
     rows.extend(network.as_ref().map(|network| match network {
         Ok(status) => own_rows::network(status, &names, now),
         Err(why) => Row::silent(Promise::Network, why, "systemctl status flanneld"),

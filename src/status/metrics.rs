@@ -1,5 +1,8 @@
 //! Targets and metrics for Prometheus. Pure.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use serde_json::{Value, json};
 
 use crate::overview::{Machine, Overview};
@@ -9,6 +12,7 @@ use base::host::conditions::DiskUse;
 use base::metrics::{Kind, Page, label};
 use base::url::Url;
 use fleet_api::wire::events::Attendance;
+use rpc::wire::requests::{Counts, service_of};
 
 /// Path of a machine's metrics, before its id.
 pub(crate) const MACHINES: &str = "/metrics/machines/";
@@ -103,6 +107,22 @@ pub(crate) fn of_cluster(overview: &Overview) -> String {
     gauge("service_instances_healthy", "Its healthy instances.", services(|it| it.service.healthy));
     let about = "1 if its last deploy has failed, and no command has followed.";
     gauge("service_deploy_failed", about, services(|it| it.service.has_returned.into()));
+    gauge(
+        "service_restarts",
+        "Restarts of its present instances.",
+        services(|it| it.restarts as usize),
+    );
+    gauge(
+        "service_image_outdated",
+        "1 if its tag has a newer image.",
+        services(|it| it.image_update.is_some().into()),
+    );
+    let loads = overview
+        .services
+        .iter()
+        .filter_map(|it| Some((label("service", &it.short_name), it.load?)));
+    let memory = loads.clone().map(|(labels, load)| (labels, u64::from(load.memory) << 10));
+    gauge("service_memory_bytes", "Memory of its containers.", memory.collect());
 
     let certificates = overview.certificates.iter().map(|it| (label("name", &it.name), it));
     let issued = certificates.clone().filter(|(_, it)| it.not_after > 0);
@@ -110,6 +130,39 @@ pub(crate) fn of_cluster(overview: &Overview) -> String {
     gauge("certificate_expiry_timestamp_seconds", "End of a certificate.", ends.collect());
     let failing = certificates.map(|(labels, it)| (labels, (!it.failure.is_empty()).into()));
     gauge("certificate_failing", "1 if the last order has failed.", failing.collect());
+
+    let cores = loads.map(|(labels, load)| (labels, f64::from(load.cpu) / 1_000.0));
+    page.family(
+        Kind::Gauge,
+        "corebox_service_cpu_cores",
+        "Cores that its containers keep busy.",
+        cores,
+    );
+    page.into_text()
+}
+
+/// Returns the counts of a machine's balancer.
+pub(crate) fn of_routes(totals: &BTreeMap<String, Counts>) -> String {
+    let labels =
+        |route: &str| [label("service", service_of(route)), label("route", route)].join(",");
+    let classes = totals.iter().flat_map(|(route, counts)| {
+        (1..)
+            .zip(counts.classes)
+            .map(|(class, count)| (format!("{},class=\"{class}xx\"", labels(route)), count))
+    });
+    let latencies = totals
+        .iter()
+        .map(|(route, it)| (labels(route), &it.latencies[..], Duration::from_micros(it.micros)));
+
+    let mut page = Page::default();
+    page.family(
+        Kind::Counter,
+        "corebox_route_responses_total",
+        "Responses by their class.",
+        classes,
+    );
+    let family = ("corebox_route_latency_seconds", "Time until the head of a response.");
+    page.counted_histograms(family, &Counts::bounds(), latencies);
     page.into_text()
 }
 
@@ -131,6 +184,10 @@ pub(crate) fn of_machine(machine: &Machine) -> String {
     let kills =
         conditions.oom_kills.map_or(0, |kills| u32::try_from(kills.count).unwrap_or(u32::MAX));
     gauge("recent_oom_kills", "OOM kills since the last hour without any.", kills.into());
+    if let Some(hours) = conditions.filling_disks.iter().map(|disk| disk.hours).min() {
+        let about = "Time until a disk is full, if that is within a day.";
+        gauge("disk_full_in_seconds", about, f64::from(hours) * 3_600.0);
+    }
     if let Some(usage) = machine.usage {
         let full = conditions.full_disks.iter().map(DiskUse::percent);
         let ratio = |percent: u8| f64::from(percent) / 100.0;

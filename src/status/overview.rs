@@ -5,19 +5,20 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
-use serde_json::Value;
 
 use crate::data_backups::{Catalogs, DataBackup};
 use crate::findings::Findings;
 use crate::names::Names;
 use crate::promises::{Row, Verdict};
 use crate::services::is_errand;
-use crate::stacks::{self, ServiceState, Volume};
+use crate::sites::field;
+use crate::stacks::{self, Release, ServiceState, Volume};
 use crate::table::Line;
 use base::clock::Timestamp;
 use base::host::conditions::Conditions;
 use base::url::Url;
 use fleet::daemon::api::inventory::Inventory;
+use fleet_api::client::logs::Source;
 use fleet_api::wire::events::{Attendance, Certificate, Event, MachineFact};
 use fleet_api::wire::registry::MachineObject;
 use fleet_api::wire::service_api::{Condition, Instance};
@@ -41,6 +42,7 @@ pub(crate) struct Overview {
     doubts: Vec<Line>,
     pub(crate) machines: Vec<Machine>,
     pub(crate) services: Vec<ServiceState>,
+    releases: BTreeMap<String, Vec<Release>>,
     volumes: Vec<Volume>,
     pub(crate) routes: Vec<Route>,
     pub(crate) certificates: Vec<Certificate>,
@@ -81,6 +83,10 @@ pub(crate) struct Machine {
     pub(crate) conditions: Conditions,
     metadata: BTreeMap<String, String>,
     pub(crate) instances: Vec<Instance>,
+    #[serde(skip)]
+    pub(crate) has_history: bool,
+    #[serde(skip)]
+    keeps_copies: bool,
 }
 
 #[derive(Debug, PartialEq, Serialize)]
@@ -97,6 +103,8 @@ pub(crate) struct Route {
 pub(crate) struct StoreMember {
     id: String,
     pub(crate) name: String,
+    /// Name of its machine, or else its own.
+    label: String,
     pub(crate) url: String,
     is_leader: bool,
     pub(crate) is_healthy: bool,
@@ -122,13 +130,14 @@ impl Overview {
         }
 
         let routes = routes(findings, &inventory);
-        let members = members(findings);
+        let members = members(findings, &names);
         let certificates: Vec<_> = findings
             .certificates
             .all()
             .filter_map(|text| serde_json::from_str(text).ok())
             .collect();
         let upkeep = findings.upkeep.as_ref();
+        let mut image_updates = findings.image_updates();
         let since = findings.confirmed_at.map(Timestamp::as_secs);
         let reboots = findings.reboots().map(|(id, holder)| Reboot {
             id: id.clone(),
@@ -152,7 +161,12 @@ impl Overview {
                 .into_iter()
                 .filter(|service| !is_errand(&service.name))
                 .map(|service| stacks::service(findings, &names, &certificates, service))
+                .map(|mut state| {
+                    state.image_update = image_updates.remove(&state.service.name);
+                    state
+                })
                 .collect(),
+            releases: stacks::releases(&findings.cluster, &names),
             volumes: stacks::volumes(&findings.cluster, &catalogs, &inventory.data),
             routes,
             certificates,
@@ -176,12 +190,13 @@ fn events(findings: &Findings, names: &Names) -> Vec<Event> {
     latest.map(with_names).collect()
 }
 
-fn members(findings: &Findings) -> Vec<StoreMember> {
+fn members(findings: &Findings, names: &Names) -> Vec<StoreMember> {
     let checked = findings.members.iter().flatten().flatten();
     let mut members: Vec<_> = checked
         .map(|(member, health)| StoreMember {
             id: member.id.clone(),
             name: member.name.clone(),
+            label: names.put_into(&member.name),
             url: member.client_urls.first().cloned().unwrap_or_default(),
             is_leader: member.id == findings.leader && health.is_ok(),
             is_healthy: health.is_ok(),
@@ -208,7 +223,10 @@ fn machines(
     for machine in &mut machines {
         names.of(&machine.id).clone_into(&mut machine.name);
         machine.instances = placed.remove(&machine.id).unwrap_or_default();
-        let is_worker = cluster.machines().get(&machine.id).is_some_and(|it| it.features.worker);
+        let object = cluster.machines().get(&machine.id);
+        machine.has_history = object.is_some_and(|it| it.features.history);
+        machine.keeps_copies = object.is_some_and(|it| cluster.keeps_copies(it));
+        let is_worker = object.is_some_and(|it| it.features.worker);
         machine.role = if is_worker {
             "worker"
         } else if urls.iter().any(|url| machine.is_at(url.origin.server_name())) {
@@ -243,6 +261,12 @@ fn absent(fact: &MachineFact) -> Machine {
 }
 
 impl Machine {
+    /// Returns its id, and all that a reader of logs or figures has to know of it.
+    pub(crate) fn source(&self, has_instance: bool) -> (String, Source) {
+        let name = self.name.clone();
+        (self.id.clone(), Source { name, has_instance, keeps_copies: self.keeps_copies })
+    }
+
     /// Returns `true` if `host` is its address, or its name with or without a domain.
     fn is_at(&self, host: &str) -> bool {
         let domain = host.strip_prefix(&self.name);
@@ -276,17 +300,10 @@ fn routes(findings: &Findings, inventory: &Inventory) -> Vec<Route> {
     let of_vctl = frontends.filter_map(|(_, text)| {
         let value = serde_json::from_str(text).ok()?;
         Some(Route {
-            rule: field(&value, "Route"),
-            target: field(&value, "BackendId"),
+            rule: field(&value, "Route").as_str().unwrap_or_default().to_owned(),
+            target: field(&value, "BackendId").as_str().unwrap_or_default().to_owned(),
             healthy: None,
         })
     });
     of_services.chain(of_vctl).collect()
-}
-
-/// Returns a text of vulcand's JSON, whose names have any case.
-fn field(object: &Value, name: &str) -> String {
-    let mut fields = object.as_object().into_iter().flatten();
-    let found = fields.find(|(key, _)| key.eq_ignore_ascii_case(name));
-    found.and_then(|(_, value)| value.as_str()).unwrap_or_default().to_owned()
 }

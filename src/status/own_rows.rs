@@ -1,4 +1,4 @@
-//! The promises that a machine judges by its own daemons and files: `units`, `config` and `network`. Pure.
+//! The promises that a machine judges by its own daemons and files: `units`, `config`, `requests` and `network`. Pure.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -9,6 +9,9 @@ use crate::services::is_errand;
 use base::clock::Timestamp;
 use base::systemd::UnitState;
 use flannel::wire::status::{NodeStatus, Path};
+use rpc::wire::requests::Share;
+
+pub(crate) const FAILED_REQUESTS_COMMAND: &str = "corebox logs --all --access --status 5xx";
 
 pub(crate) fn units(states: &BTreeMap<String, UnitState>, seen_at: Timestamp) -> Row {
     // The scope of a login that has broken off stays until the next boot.
@@ -32,6 +35,19 @@ pub(crate) fn config(errors: &BTreeMap<PathBuf, Vec<String>>, seen_at: Timestamp
         let mut lines = errors.iter().flat_map(|error| error.lines()).map(str::trim);
         let first = lines.find(|line| !line.ends_with(':')).unwrap_or("the config has errors");
         row.problem(first, format!("cat '{}'", path.display()));
+    }
+    row
+}
+
+/// Takes the routes that this machine's balancer has named. The text has no figure, since each change is a new report.
+pub(crate) fn requests(failing: &[String], seen_at: Timestamp) -> Row {
+    let mut row = Row::seen(Promise::Requests, "as this machine's balancer has seen them", seen_at);
+    for route in failing {
+        let percent = Share::NOTABLE_PERCENT;
+        let text = format!(
+            "{route} has answered {percent} % or more of its requests with 5xx for some minutes"
+        );
+        row.problem(text, FAILED_REQUESTS_COMMAND);
     }
     row
 }

@@ -23,6 +23,7 @@ pub(crate) enum Promise {
     Store,
     Machines,
     Services,
+    Requests,
     Network,
     Isolation,
     Kubernetes,
@@ -34,10 +35,11 @@ pub(crate) enum Promise {
     Directory,
     Settings,
     Notify,
+    Logs,
 }
 
 impl Promise {
-    pub(crate) const ALL: [Self; 19] = [
+    pub(crate) const ALL: [Self; 21] = [
         Self::System,
         Self::Units,
         Self::Config,
@@ -46,6 +48,7 @@ impl Promise {
         Self::Store,
         Self::Machines,
         Self::Services,
+        Self::Requests,
         Self::Network,
         Self::Isolation,
         Self::Kubernetes,
@@ -57,6 +60,7 @@ impl Promise {
         Self::Directory,
         Self::Settings,
         Self::Notify,
+        Self::Logs,
     ];
 
     pub(crate) fn named(name: &str) -> Option<Self> {
@@ -76,7 +80,9 @@ impl Promise {
             Self::System => ("system", "This machine runs a known version"),
             Self::Units => ("units", "No unit of a machine's own system has failed"),
             Self::Config => ("config", "Each machine has applied its config"),
-            Self::Resources => ("resources", "No disk is nearly full, and memory has not run out"),
+            Self::Resources => {
+                ("resources", "No disk is nearly full or about to be, and memory has not run out")
+            }
             Self::Clocks => ("clocks", "The state of each clock is known"),
             Self::Store => ("store", "The store has all its members, and takes writes"),
             Self::Machines => ("machines", "No machine is lost, and all daemons run"),
@@ -84,6 +90,7 @@ impl Promise {
                 "services",
                 "Each unit runs, none keeps failing, no job's last run has failed, and each stack is whole",
             ),
+            Self::Requests => ("requests", "No site keeps answering with 5xx"),
             Self::Network => ("network", "Containers reach those of the other machines"),
             Self::Isolation => {
                 ("isolation", "No isolated container reaches what is closed to external clients")
@@ -101,6 +108,7 @@ impl Promise {
             }
             Self::Settings => ("settings", "Each machine has the cluster's settings"),
             Self::Notify => ("notify", "Notifications reach their URLs"),
+            Self::Logs => ("logs", "The logs of each machine reach their receiver"),
         }
     }
 }

@@ -6,14 +6,22 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::https::Balancer;
 use crate::names::listed;
+use crate::own_rows::FAILED_REQUESTS_COMMAND;
 use crate::promises::{Promise, Row};
 use base::clock::Timestamp;
 use rpc::wire::report::{Difference, LOOK_SECONDS, MachineState, Report, sentence};
 use rpc::wire::settings::Settings;
 
 /// Promises that only the machines can judge.
-const OWN: [Promise; 5] =
-    [Promise::Units, Promise::Config, Promise::Network, Promise::Kubernetes, Promise::Updates];
+const OWN: [Promise; 7] = [
+    Promise::Units,
+    Promise::Config,
+    Promise::Requests,
+    Promise::Network,
+    Promise::Kubernetes,
+    Promise::Updates,
+    Promise::Logs,
+];
 /// Age of a report that is no evidence any more. It allows for clocks that differ by some minutes.
 const AGE_SECONDS_MAX: u64 = 5 * LOOK_SECONDS;
 pub(crate) const SETTINGS_COMMAND: &str = "corebox cluster settings";
@@ -71,7 +79,8 @@ fn has_checked(state: &MachineState, promise: Promise) -> Option<bool> {
     match &state.look {
         Some(look) => look.checked.get(promise.name()).copied(),
         // 0.3.0 does not say which daemons it has asked.
-        None => (promise != Promise::Kubernetes).then_some(true),
+        None => (!matches!(promise, Promise::Kubernetes | Promise::Requests | Promise::Logs))
+            .then_some(true),
     }
 }
 
@@ -82,7 +91,12 @@ pub(crate) fn rows(machines: &[Present<'_>], now: Timestamp) -> Vec<Row> {
         let mut row = Row::new(promise, "");
         for ((_, text), finders) in problems.iter().filter(|((own, _), _)| *own == promise) {
             let names: Vec<_> = finders.iter().map(|machine| machine.name).collect();
-            row.problem(format!("{}: {text}", listed(&names)), finders[0].command());
+            // It is the site's problem, whichever balancers have noticed it.
+            if promise == Promise::Requests {
+                row.problem(text, FAILED_REQUESTS_COMMAND);
+            } else {
+                row.problem(format!("{}: {text}", listed(&names)), finders[0].command());
+            }
         }
 
         let applies = add_evidence(&mut row, machines, now);

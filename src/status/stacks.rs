@@ -1,4 +1,4 @@
-//! The services of the dashboard, with their stacks, sites, loads and volumes. Pure.
+//! The services of the dashboard, with their loads, and the releases and volumes of their stacks. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,15 +7,16 @@ use serde::Serialize;
 use crate::data_backups::Catalogs;
 use crate::findings::Findings;
 use crate::names::Names;
-use base::route::Route;
 use fleet::daemon::cluster::Cluster;
 use fleet::daemon::services::releases;
 use fleet_api::client::holdings::stack_of;
 use fleet_api::wire::built;
 use fleet_api::wire::data::Data;
 use fleet_api::wire::events::Certificate;
-use fleet_api::wire::service::is_dns_name;
+use fleet_api::wire::outdated::ImageUpdate;
 use fleet_api::wire::service_api::{Instance, Service, ServiceChange};
+use fleet_api::wire::stack::service_key;
+use fleet_api::wire::stack_record::{StackRecord, StackRelease};
 use fleet_api::wire::vitals::Load;
 
 #[derive(Debug, PartialEq, Serialize)]
@@ -28,7 +29,10 @@ pub(crate) struct ServiceState {
     /// URLs of the hosts in its route.
     sites: BTreeSet<String>,
     /// Sum over its containers; `None` if no machine reports one.
-    load: Option<Load>,
+    pub(crate) load: Option<Load>,
+    /// Those of its present instances.
+    pub(crate) restarts: u32,
+    pub(crate) image_update: Option<ImageUpdate>,
     /// Author of the last command.
     asked_by: String,
     /// Number of ready instances of the version that is being deployed.
@@ -39,6 +43,20 @@ pub(crate) struct ServiceState {
     /// The service without its instances, which the machines have.
     #[serde(flatten)]
     pub(crate) service: Service,
+}
+
+/// Release of a stack.
+#[derive(Debug, PartialEq, Serialize)]
+pub(crate) struct Release {
+    number: u32,
+    time: u64,
+    by: String,
+    commit: String,
+    /// The versions that it has begun, or the release that it repeats.
+    changes: String,
+    state: String,
+    #[serde(rename = "hasFailed")]
+    has_failed: bool,
 }
 
 /// Data that a unit names.
@@ -84,7 +102,9 @@ pub(crate) fn service(
         short_name: own.map_or_default(|own| own.name.prefix().to_owned()),
         stack: unit.map_or_default(|unit| stack_of(&unit.name, &unit.file)),
         image_label: built::label(&service.image),
-        sites: sites(route, certificates),
+        sites: findings.entrances.urls(route, certificates),
+        restarts: instances.iter().filter_map(|it| it.starts.restarts).fold(0, u32::saturating_add),
+        image_update: None,
         load: instances.iter().filter_map(|it| load(&findings.cluster, it)).reduce(add),
         asked_by: own.map_or_default(|own| own.record.asked_by.clone()),
         can_roll_back: takes(ServiceChange::Rollback(None)),
@@ -99,15 +119,6 @@ fn load(cluster: &Cluster, instance: &Instance) -> Option<Load> {
     let named = unit.service.as_ref()?.container.clone();
     let container = named.unwrap_or_else(|| unit.name.expand(fleet_api::wire::stack::CONTAINER));
     cluster.vitals(&instance.machine_id)?.containers.get(&container).copied()
-}
-
-fn sites(route: &str, certificates: &[Certificate]) -> BTreeSet<String> {
-    let site = |host: &str| {
-        let is_secured = certificates.iter().any(|it| it.name == host && it.not_after > 0);
-        format!("http{}://{host}/", if is_secured { "s" } else { "" })
-    };
-    let rules = Route::parse(route).map_or_default(|route| route.0);
-    rules.iter().filter_map(|rule| rule.host()).filter(|host| is_dns_name(host)).map(site).collect()
 }
 
 pub(crate) fn volumes(cluster: &Cluster, catalogs: &Catalogs, all: &[Data]) -> Vec<Volume> {
@@ -137,19 +148,26 @@ pub(crate) fn volumes(cluster: &Cluster, catalogs: &Catalogs, all: &[Data]) -> V
     all.iter().filter_map(volume).collect()
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_plain_host_becomes_a_link() {
-        let issued =
-            [Certificate { name: "a.example".into(), not_after: 1, failure: String::new() }];
-        let route =
-            r#"Host("a.example") || Host("b.example") || Host("<any>.example") || Path("/")"#;
-        assert_eq!(
-            Vec::from_iter(sites(route, &issued)),
-            ["http://b.example/", "https://a.example/"]
-        );
-    }
+/// Returns the releases of each stack, the newest first.
+pub(crate) fn releases(cluster: &Cluster, names: &Names) -> BTreeMap<String, Vec<Release>> {
+    let of_stack = |record: &StackRecord| {
+        let release = |own: &StackRelease| {
+            let begun = own
+                .versions
+                .iter()
+                .map(|(unit, number)| format!("{} v{number}", service_key(unit)));
+            let back = own.returns_to.map(|number| format!("back to release {number}"));
+            Release {
+                number: own.number,
+                time: own.time,
+                by: own.by.clone(),
+                commit: own.origin.as_ref().map_or_default(|origin| origin.commit.clone()),
+                changes: back.unwrap_or_else(|| begun.collect::<Vec<_>>().join(", ")),
+                state: names.put_into(&record.state_of(own, "runs")),
+                has_failed: !own.failure.is_empty(),
+            }
+        };
+        record.releases.iter().rev().map(release).collect()
+    };
+    cluster.stacks().all().map(|(name, record)| (name.to_owned(), of_stack(record))).collect()
 }

@@ -13,6 +13,7 @@ use crate::machine;
 use crate::observer::TIMEOUT;
 use crate::own_rows;
 use crate::promises::{Problem, Promise, Row, Verdict};
+use crate::shipper;
 use base::clock::{Clock as _, SystemClock};
 use base::http::client::Request;
 use base::motd;
@@ -25,7 +26,7 @@ use fleet::daemon::config::UNITS_DIRECTORY;
 use fleet_api::wire::vitals::DAEMONS;
 use rpc::wire::backups::IMAGE_PROBLEM;
 use rpc::wire::report::{Handshakes, LOOK_SECONDS, Look, Observed, OwnProblem, sentence};
-use vulcand::cli::vulcand::API_PORT;
+use rpc::wire::requests::API_PORT;
 use vulcand::report::{SERVING_PATH, Serving};
 
 /// Time between two looks.
@@ -44,6 +45,8 @@ pub(crate) struct OwnBalancer {
     pub(crate) handshakes: Option<Handshakes>,
     /// Problems that do not concern TLS.
     pub(crate) problems: Vec<Problem>,
+    /// `None` if it has not answered.
+    pub(crate) requests: Option<Row>,
 }
 
 /// Sends what this machine sees whenever that changes, and each [`LOOK_SECONDS`].
@@ -81,7 +84,10 @@ pub fn watch_machine(found: watch::Sender<Observed>) -> Pin<Box<dyn Future<Outpu
             if listed_at.elapsed() > SYSTEMD_TIMEOUT {
                 units.problem("systemd does not answer", "systemctl status");
             }
-            let rows: Vec<_> = [config(), units].into_iter().chain(slow.clone()).collect();
+            let mut rows = vec![config(), units];
+            rows.extend(balancer.requests.clone());
+            rows.extend(is_in(shipper::UNIT, &["active"]).then(shipper::row));
+            rows.extend(slow.clone());
 
             let seen = Observed { update, ..observed(&rows, network, balancer) };
             found.send_if_modified(|known| {
@@ -193,9 +199,15 @@ pub(crate) async fn balancer(is_on: bool) -> OwnBalancer {
 
     let answer = answer.ok().filter(|answer| answer.status.is_success());
     let serving = answer.and_then(|answer| serde_json::from_slice(&answer.body).ok());
-    let Some(Serving { handshakes, refusals }) = serving else { return unknown };
+    let Some(Serving { handshakes, refusals, failing_routes }) = serving else { return unknown };
     let problems = refusals.into_iter().map(|text| Problem::new(text, https::COMMAND));
-    OwnBalancer { is_for_tls: handshakes.is_some(), handshakes, problems: problems.collect() }
+    let requests = Some(own_rows::requests(&failing_routes, SystemClock.now()));
+    OwnBalancer {
+        is_for_tls: handshakes.is_some(),
+        handshakes,
+        problems: problems.collect(),
+        requests,
+    }
 }
 
 #[cfg(test)]

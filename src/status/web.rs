@@ -1,5 +1,6 @@
 //! The HTTP servers of the dashboard and the exporter.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +16,7 @@ use subtle::ConstantTimeEq as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::charts;
 use crate::logs;
 use crate::metrics;
 use crate::observer::{Observer, Pace};
@@ -22,6 +24,7 @@ use crate::overview::Overview;
 use base::clock::{Clock as _, SystemClock};
 use base::metrics::CONTENT_TYPE;
 use base::tasks::Tasks;
+use fleet_api::client::history::HistoryClient;
 use rpc::calls::Caller;
 use update::cli::locksmith::ClusterAccess;
 
@@ -30,14 +33,17 @@ const PAUSE: Duration = Duration::from_millis(50);
 const PAUSE_FACTOR: u32 = 3;
 /// Time after which a request for a newer overview gets none. The page takes longer silence for our end.
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for the counts of a balancer. Prometheus waits for ten seconds.
+const TOTALS_TIMEOUT: Duration = Duration::from_secs(4);
 
 const JSON: &str = "application/json";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 /// Files of the page: path, content type and content.
-const FILES: [(&str, &str, &str); 5] = [
+const FILES: [(&str, &str, &str); 6] = [
     ("/", "text/html; charset=utf-8", include_str!("page/index.html")),
     ("/page.css", "text/css; charset=utf-8", include_str!("page/page.css")),
     ("/page.js", SCRIPT, include_str!("page/page.js")),
+    ("/charts.js", SCRIPT, include_str!("page/charts.js")),
     ("/logs.js", SCRIPT, include_str!("page/logs.js")),
     ("/parts.js", SCRIPT, include_str!("page/parts.js")),
 ];
@@ -55,12 +61,27 @@ pub(crate) struct Edition {
 
 pub(crate) type Editions = watch::Receiver<Arc<Edition>>;
 
-/// Returns the overview of a cluster and its changes, until `tasks` stop.
-pub(crate) fn publish(access: ClusterAccess, name: String, pace: Pace, tasks: &Tasks) -> Editions {
+/// All that a server knows of its cluster.
+#[derive(Debug, Clone)]
+pub(crate) struct Cluster {
+    editions: Editions,
+    caller: Caller,
+    history: Arc<HistoryClient>,
+}
+
+/// Follows a cluster until `tasks` stop. `site_port` is the port at which the reader reaches its sites, if that differs.
+pub(crate) fn follow(
+    access: ClusterAccess,
+    name: String,
+    (pace, site_port): (Pace, Option<u16>),
+    tasks: &Tasks,
+) -> Cluster {
+    let caller = Caller::new(access.members.http.net().clone(), access.members.endpoints.clone());
     let (sender, editions) = watch::channel(Arc::new(Edition::default()));
     let owner = tasks.clone();
     tasks.spawn_until_stopped("overview", async move {
         let mut observer = Observer::start(&Arc::new(access), pace, &owner).await;
+        observer.findings.entrances.forwarded = site_port;
         loop {
             let (started, last) = (Instant::now(), sender.borrow().clone());
             let overview = Overview::of(&observer.findings, SystemClock.now());
@@ -74,14 +95,13 @@ pub(crate) fn publish(access: ClusterAccess, name: String, pace: Pace, tasks: &T
             observer.changed().await;
         }
     });
-    editions
+    Cluster { editions, history: Arc::new(HistoryClient::new(caller.clone())), caller }
 }
 
 /// Returns the routes of the dashboard. Only the files of the page, which have no data, need no token.
-pub(crate) fn dashboard(editions: Editions, caller: Caller, token: String) -> Router {
-    let serve = async |State((editions, caller, token)): State<(Editions, Caller, String)>,
-                       request: Request| {
-        let mut response = dashboard_response(editions, caller, &token, request).await;
+pub(crate) fn dashboard(cluster: Cluster, token: String) -> Router {
+    let serve = async |State((cluster, token)): State<(Cluster, String)>, request: Request| {
+        let mut response = dashboard_response(cluster, &token, request).await;
         for (name, value) in [
             (header::CONTENT_SECURITY_POLICY, POLICY),
             (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
@@ -91,12 +111,11 @@ pub(crate) fn dashboard(editions: Editions, caller: Caller, token: String) -> Ro
         }
         response
     };
-    Router::new().fallback_service(get(serve).with_state((editions, caller, token)))
+    Router::new().fallback_service(get(serve).with_state((cluster, token)))
 }
 
 async fn dashboard_response(
-    mut editions: Editions,
-    caller: Caller,
+    Cluster { mut editions, caller, history }: Cluster,
     token: &str,
     request: Request,
 ) -> Response {
@@ -112,8 +131,18 @@ async fn dashboard_response(
         return (StatusCode::UNAUTHORIZED, "open the URL that `corebox dashboard` has printed\n")
             .into_response();
     }
+
+    let query = head.uri.query().unwrap_or_default();
+    let parameters: BTreeMap<_, _> =
+        form_urlencoded::parse(query.as_bytes()).into_owned().collect();
+    let number = |name: &str| parameters.get(name).and_then(|text| text.parse::<u64>().ok());
+    if let Some(seconds) = number("seconds").filter(|_| head.uri.path() == "/charts") {
+        let edition = editions.borrow().clone();
+        let charts = charts::read(&history, &edition.overview, seconds).await;
+        return typed(JSON, serde_json::to_vec(&charts).unwrap_or_default());
+    }
     if let Some(name) = head.uri.path().strip_prefix("/logs/") {
-        let body = logs::follow(caller, editions, name).ok_or(StatusCode::NOT_FOUND);
+        let body = logs::read(caller, editions, name, &parameters).ok_or(StatusCode::NOT_FOUND);
         return body
             .map(|body| ([(header::CONTENT_TYPE, "application/x-ndjson")], body))
             .into_response();
@@ -121,8 +150,8 @@ async fn dashboard_response(
     if head.uri.path() != "/overview" {
         return StatusCode::NOT_FOUND.into_response();
     }
-    let seen = head.uri.query().and_then(|query| query.strip_prefix("after=")?.parse().ok());
-    let newer = editions.wait_for(|edition| edition.number > seen.unwrap_or(0));
+    let seen = number("after").unwrap_or(0);
+    let newer = editions.wait_for(|edition| edition.number > seen);
     match timeout(POLL_TIMEOUT, newer).await {
         Ok(Ok(edition)) => typed(JSON, edition.json.clone()),
         Ok(Err(_)) => StatusCode::SERVICE_UNAVAILABLE.into_response(),
@@ -131,23 +160,24 @@ async fn dashboard_response(
 }
 
 /// Returns the routes of the exporter that listens at an address.
-pub(crate) fn exporter(editions: Editions, at: SocketAddr) -> Router {
-    let serve = async move |State(mut editions): State<Editions>, request: Request| {
+pub(crate) fn exporter(cluster: Cluster, at: SocketAddr) -> Router {
+    let serve = async move |State(Cluster { mut editions, history, .. }): State<Cluster>,
+                            request: Request| {
         let head = request.into_parts().0;
         let Some(host) = host(&head).filter(|host| !at.ip().is_loopback() || is_loopback(host))
         else {
             return foreign_host();
         };
         let first = timeout(POLL_TIMEOUT, editions.wait_for(|edition| edition.number > 0)).await;
-        match first {
-            Ok(Ok(edition)) => exported(&edition.overview, head.uri.path(), host.as_str()),
-            Ok(Err(_)) | Err(_) => StatusCode::SERVICE_UNAVAILABLE.into_response(),
-        }
+        let Some(edition) = first.ok().and_then(|it| Some(it.ok()?.clone())) else {
+            return StatusCode::SERVICE_UNAVAILABLE.into_response();
+        };
+        exported(&edition.overview, &history, head.uri.path(), host.as_str()).await
     };
-    Router::new().fallback_service(get(serve).with_state(editions))
+    Router::new().fallback_service(get(serve).with_state(cluster))
 }
 
-fn exported(overview: &Overview, path: &str, own: &str) -> Response {
+async fn exported(overview: &Overview, history: &HistoryClient, path: &str, own: &str) -> Response {
     let id = path.strip_prefix(metrics::MACHINES);
     let machine = overview.machines.iter().find(|machine| Some(&*machine.id) == id);
     match (path, machine) {
@@ -161,7 +191,16 @@ fn exported(overview: &Overview, path: &str, own: &str) -> Response {
         ("/targets", _) => typed(JSON, metrics::targets(overview, own).to_string()),
         ("/metrics", _) => typed(CONTENT_TYPE, metrics::of_cluster(overview)),
         (_, Some(_)) if overview.outage.is_some() => typed(CONTENT_TYPE, ""),
-        (_, Some(machine)) => typed(CONTENT_TYPE, metrics::of_machine(machine)),
+        (_, Some(machine)) => {
+            let mut text = metrics::of_machine(machine);
+            if machine.has_history
+                && machine.daemons.contains_key("vulcand")
+                && let Ok(Ok(totals)) = timeout(TOTALS_TIMEOUT, history.totals(&machine.id)).await
+            {
+                text += &metrics::of_routes(&totals);
+            }
+            typed(CONTENT_TYPE, text)
+        }
         (_, None) => (StatusCode::NOT_FOUND, "see /targets and /metrics\n").into_response(),
     }
 }
@@ -188,9 +227,11 @@ fn foreign_host() -> Response {
 mod tests {
     use super::*;
 
-    #[test]
-    fn prometheus_keeps_its_targets_while_none_are_known() {
-        let answer = exported(&Overview::default(), "/targets", "127.0.0.1:1");
+    #[tokio::test]
+    async fn prometheus_keeps_its_targets_while_none_are_known() {
+        let history =
+            HistoryClient::new(Caller::new(Arc::new(base::net::MemoryNet::default()), Vec::new()));
+        let answer = exported(&Overview::default(), &history, "/targets", "127.0.0.1:1").await;
         assert_eq!(answer.status(), StatusCode::SERVICE_UNAVAILABLE);
     }
 }

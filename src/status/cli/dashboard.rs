@@ -11,7 +11,6 @@ use base::cli::context::Contexts;
 use base::cli::local_store::LocalStore;
 use base::cli::output::Output;
 use base::exit::Exit;
-use rpc::calls::Caller;
 use update::cli::locksmith::ClusterAccess;
 
 pub(super) const NAME: &str = "dashboard";
@@ -24,6 +23,13 @@ pub(super) fn command() -> Command {
             port.value_parser(clap::value_parser!(u16))
                 .help("Listen on this port [default: a free one]"),
         )
+        .arg(
+            Arg::new("site-port")
+                .long("site-port")
+                .value_name("PORT")
+                .value_parser(clap::value_parser!(u16))
+                .help("Link to sites without a certificate at this port, as through a tunnel"),
+        )
 }
 
 pub(super) fn run(matches: &ArgMatches, output: &mut Output) -> Result<Exit, String> {
@@ -31,13 +37,12 @@ pub(super) fn run(matches: &ArgMatches, output: &mut Output) -> Result<Exit, Str
     let endpoint = || Some(access.members.endpoints.first()?.origin.host_header());
     let name = context_name().or_else(endpoint).unwrap_or_default();
     let port = matches.get_one("port").copied().unwrap_or(0);
+    let site_port = matches.get_one("site-port").copied();
     serve((Ipv4Addr::LOCALHOST, port).into(), |at, tasks| {
         let token = hex::encode(base::random::secret::<16>());
         // A browser sends the fragment to nobody.
         output.line(format_args!("http://{at}/#{token}"));
-        let caller =
-            Caller::new(access.members.http.net().clone(), access.members.endpoints.clone());
-        web::dashboard(web::publish(access, name, Pace::LIVE, tasks), caller, token)
+        web::dashboard(web::follow(access, name, (Pace::LIVE, site_port), tasks), token)
     })
 }
 

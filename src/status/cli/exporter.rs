@@ -40,7 +40,7 @@ pub(super) fn run(matches: &ArgMatches, output: &mut Output) -> Result<Exit, Str
             let access = ClusterAccess::of_user()?;
             return serve(at, |at, tasks| {
                 output.line(format_args!("http://{at}/targets"));
-                web::exporter(web::publish(access, String::new(), Pace::CALM, tasks), at)
+                web::exporter(web::follow(access, String::new(), (Pace::CALM, None), tasks), at)
             });
         }
     }

@@ -4,6 +4,7 @@ mod dashboard;
 mod events;
 mod exporter;
 mod notifier;
+mod shipper;
 mod status;
 
 use std::net::SocketAddr;
@@ -19,13 +20,14 @@ use base::net::{Address, Net as _, TokioNet};
 use base::tasks::Tasks;
 
 /// Returns the commands of `corebox` that show a cluster.
-pub fn commands() -> [Command; 5] {
+pub fn commands() -> [Command; 6] {
     [
         status::command(),
         events::command(),
         dashboard::command(),
         exporter::command(),
         notifier::command(),
+        shipper::command(),
     ]
 }
 
@@ -37,6 +39,7 @@ pub fn run(name: &str, matches: &ArgMatches, output: &mut Output) -> Option<Exit
         dashboard::NAME => dashboard::run(matches, output),
         exporter::NAME => exporter::run(matches, output),
         notifier::NAME => notifier::run(),
+        shipper::NAME => shipper::run(),
         _ => return None,
     };
     Some(ran.unwrap_or_else(|why| {

@@ -12,6 +12,8 @@ use serde::{Deserialize, Serialize};
 use crate::promises::{Problem, Promise};
 use crate::table::Table;
 use base::sha256::Sha256;
+use fleet_api::wire::names::short_name;
+use fleet_api::wire::outdated::ImageUpdate;
 use rpc::wire::report::sentence;
 
 /// Seconds for which a problem has to be gone. A crash loop is one problem.
@@ -68,6 +70,8 @@ enum Stage {
 pub(crate) struct News {
     pub(crate) begun: Vec<Alert>,
     pub(crate) ended: Vec<Alert>,
+    /// Things to know that are no problem, and have no end.
+    pub(crate) notes: Vec<Alert>,
 }
 
 /// Problems by their ids. Its JSON lets another member go on.
@@ -75,6 +79,11 @@ pub(crate) struct News {
 #[serde(default)]
 pub(crate) struct Alerts {
     problems: BTreeMap<String, (Alert, Stage)>,
+    /// Ids of the present notes that are told.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    told_notes: BTreeSet<String>,
+    #[serde(skip)]
+    notes: Vec<Alert>,
     /// Reason why the last call of a URL has failed, by a label of that.
     pub(crate) failures: BTreeMap<String, String>,
     #[serde(skip)]
@@ -129,6 +138,29 @@ impl Alert {
 }
 
 impl Alerts {
+    /// Takes in the present newer images, by the names of their units. Each digest is told once, and so is its failure.
+    pub(crate) fn note(&mut self, updates: &BTreeMap<String, ImageUpdate>) {
+        let note =
+            |(unit, ImageUpdate { tag, latest, since, failure, .. }): (&String, &ImageUpdate)| {
+                let name = short_name(unit);
+                let text = match &**failure {
+                    "" => format!("{name} has a newer image of {tag}"),
+                    why => format!("{name} has not got its newer image of {tag}: {why}"),
+                };
+                let id = Sha256::digest(format!("{unit} {latest} {}", failure.is_empty()));
+                Alert {
+                    id: hex::encode(&id[..8]),
+                    area: "images".to_owned(),
+                    text: sentence(&text),
+                    command: "corebox outdated --all".to_owned(),
+                    since: *since,
+                    ..Alert::default()
+                }
+            };
+        self.notes = updates.iter().take(ALERTS_MAX).map(note).collect();
+        self.told_notes.retain(|id| self.notes.iter().any(|note| note.id == *id));
+    }
+
     /// Takes in the present problems at a Unix time. One is due after `lasting` seconds.
     pub(crate) fn look(&mut self, present: Present, now: u64, lasting: u64) {
         for (alert, stage) in self.problems.values() {
@@ -179,7 +211,8 @@ impl Alerts {
 
     /// Returns the news, if a message is due. They come again until they are [delivered](Self::delivered).
     pub(crate) fn news(&mut self, now: u64) -> Option<News> {
-        let mut news = News::default();
+        let untold = self.notes.iter().filter(|note| !self.told_notes.contains(&note.id));
+        let mut news = News { notes: untold.cloned().collect(), ..News::default() };
         for (alert, stage) in self.problems.values() {
             news.begun.extend((*stage == Stage::Due).then(|| alert.clone()));
             news.ended
@@ -191,7 +224,8 @@ impl Alerts {
         is_due.then_some(news)
     }
 
-    pub(crate) fn delivered(&mut self, News { begun, ended }: &News) {
+    pub(crate) fn delivered(&mut self, News { begun, ended, notes }: &News) {
+        self.told_notes.extend(notes.iter().map(|note| note.id.clone()));
         for Alert { id, .. } in begun {
             self.problems.entry(id.clone()).and_modify(|(_, stage)| *stage = Stage::Told);
         }
@@ -209,6 +243,27 @@ mod tests {
     use crate::names::Names;
     use crate::promises::{Row, Verdict};
     use base::clock::Timestamp;
+
+    #[test]
+    fn newer_image_is_told_once_and_is_no_problem() {
+        let mut alerts = Alerts::default();
+        let mut told = |now, latest: &str, failure: &str| {
+            let update = ImageUpdate {
+                latest: latest.into(),
+                failure: failure.into(),
+                ..ImageUpdate::default()
+            };
+            alerts.note(&[("web@.service".to_owned(), update)].into());
+            assert!(alerts.is_well(now));
+            alerts.news(now).inspect(|news| alerts.delivered(news)).is_some()
+        };
+        let course =
+            [(100, "a", ""), (200, "a", ""), (300, "a", "x"), (400, "a", "y"), (500, "b", "")];
+        assert_eq!(
+            course.map(|(now, latest, why)| told(now, latest, why)),
+            [true, false, true, false, true]
+        );
+    }
 
     fn alert(area: &str, text: &str) -> Alert {
         Alert::of(Promise::named(area).unwrap(), &Problem::new(text, ""))

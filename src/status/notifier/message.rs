@@ -32,9 +32,14 @@ const fn text_bytes_max(style: Style) -> usize {
 }
 
 /// Returns the text for people. Without news, it is that of a test.
-fn text(cluster: &str, News { begun, ended }: &News, lines_max: usize, chars_max: usize) -> String {
+fn text(
+    cluster: &str,
+    News { begun, ended, notes }: &News,
+    lines_max: usize,
+    chars_max: usize,
+) -> String {
     let mut lines = Vec::new();
-    for (alerts, state) in [(begun, "Problem"), (ended, "Over")] {
+    for (alerts, state) in [(begun, "Problem"), (ended, "Over"), (notes, "Note")] {
         for Alert { text, command, accept, .. } in alerts.iter().take(lines_max) {
             let line = format!("{state} in {cluster:.chars_max$}: {text:.chars_max$}");
             lines.push(if state == "Over" {
@@ -86,8 +91,7 @@ fn card(text: &str) -> Value {
 
 fn body(style: Style, cluster: &str, news: &News) -> String {
     let text = fitting_text(style, cluster, news);
-    let plain =
-        || json!({"cluster": cluster, "text": text, "begun": news.begun, "ended": news.ended});
+    let plain = || json!({"cluster": cluster, "text": text, "begun": news.begun, "ended": news.ended, "notes": news.notes});
 
     let body = match style {
         Style::Ntfy => return text,
@@ -127,7 +131,11 @@ pub(super) fn request(hook: &Webhook, cluster: &str, news: &News) -> Request {
     let (target, body) = (&hook.url.target, body(hook.style, cluster, news));
     match hook.style {
         Style::Ntfy => {
-            let tag = if news.begun.is_empty() { "white_check_mark" } else { "warning" };
+            let tag = match (&news.begun[..], &news.notes[..]) {
+                ([], []) => "white_check_mark",
+                ([], _) => "information_source",
+                _ => "warning",
+            };
             call(Method::POST, target)
                 .with_body("text/plain; charset=utf-8", body)
                 .with(HeaderName::from_static("tags"), HeaderValue::from_static(tag))
@@ -151,7 +159,7 @@ mod tests {
 
     fn begun(text: &str, count: usize) -> News {
         let alert = Alert { text: text.into(), command: "why".into(), ..Alert::default() };
-        News { begun: vec![alert; count], ended: Vec::new() }
+        News { begun: vec![alert; count], ..News::default() }
     }
 
     #[test]
@@ -192,7 +200,11 @@ mod tests {
         for letter in ["a", "&", "`", "\"", "é", "🔥"] {
             let long = letter.repeat(1_000);
             let alert = Alert { text: long.clone(), command: long, ..Alert::default() };
-            let news = News { begun: vec![alert.clone(); 100], ended: vec![alert; 100] };
+            let news = News {
+                begun: vec![alert.clone(); 100],
+                ended: vec![alert.clone(); 100],
+                notes: vec![alert; 100],
+            };
             let units = |text: &str| text.encode_utf16().count();
 
             let (discord, slack) = (parsed(Style::Discord, &news), parsed(Style::Slack, &news));
@@ -203,7 +215,7 @@ mod tests {
             assert!(units(discord) <= 2_000 && units(slack) <= 4_000, "{letter}");
             assert!(ntfy.len() <= 4_096 && 2 * units(&card) <= 28_000, "{letter}");
             for text in [discord, slack, &ntfy, &card] {
-                assert!(text.contains("Over in shop") && text.matches(" more").count() == 2);
+                assert!(text.contains("Over in shop") && text.matches(" more").count() == 3);
             }
         }
     }

@@ -151,6 +151,9 @@ impl Notifier {
                 now.as_secs(),
                 if reboots { LASTING_IN_A_REBOOT } else { LASTING },
             );
+            if findings.outdated.is_listed {
+                alerts.note(&findings.image_updates());
+            }
             self.tell(alerts).await;
 
             let is_due = alerts.is_well(now.as_secs())

@@ -1,6 +1,7 @@
 // Shows the overview of a cluster, and asks for each newer one. All data becomes text nodes, never HTML.
 
-import { authorized, element, localTime } from "./parts.js";
+import { authorized, element, localTime, quiet, size } from "./parts.js";
+import { drawCharts, followCharts } from "./charts.js";
 import { openLogs } from "./logs.js";
 
 // The server answers within 5 s, even if nothing is new.
@@ -23,7 +24,6 @@ const filter = document.querySelector("input");
 let overview;
 
 const badge = (tone, text) => element("span", `badge ${tone}`, `${SIGNS[tone]} ${text}`);
-const quiet = (text) => element("span", "quiet", text);
 const line = (...parts) => element("div", "line", ...parts);
 const atEnd = (part) => element("span", "end", part);
 const failure = (text) => text && element("p", "failure", text);
@@ -52,6 +52,12 @@ function command(text) {
 
 const details = (title, ...parts) => element("details", "", element("summary", "", title), ...parts);
 
+// Returns the place for the charts of a machine with this id, or of a service with this name.
+const charts = (subject) => Object.assign(element("div", "charts"), { subject });
+
+const failuresOf = (isAbout) => overview.events.filter((event) => event.isWarning && isAbout(event))
+  .map(({ time, text }) => ({ time, text, tone: "bad" }));
+
 // Makes a list show these items. Unchanged ones keep their nodes; changed ones keep the focus and open details.
 function fill(list, items, keyOf, draw) {
   const controls = (node) => [...node.querySelectorAll("summary, button")];
@@ -63,6 +69,9 @@ function fill(list, items, keyOf, draw) {
     former.delete(key);
     const node = old?.state === state ? old : Object.assign(draw(item), { key, state });
     if (old?.contains(document.activeElement)) focused = controls(node)[controls(old).indexOf(document.activeElement)];
+    // Charts are drawn only for new figures, and keep the pointer.
+    const [kept, place] = [old, node].map((it) => it?.querySelector(":scope > .charts"));
+    if (kept && place && kept !== place) place.replaceWith(Object.assign(kept, { subject: place.subject }));
     if (old?.querySelector("details[open]")) node.querySelector("details")?.setAttribute("open", "");
     return node;
   });
@@ -120,8 +129,8 @@ const isBroken = (instance) => CONDITIONS[instance.condition] === "bad";
 
 function machineState(machine) {
   if (machine.attendance !== "present") return machine.attendance === "lost" ? ["bad", "lost"] : ["idle", "left"];
-  const { fullDisks, oomKills } = machine.conditions;
-  if (fullDisks.length || oomKills || failedDaemons(machine).length || machine.instances.some(isBroken)) {
+  const { fullDisks, fillingDisks, oomKills } = machine.conditions;
+  if (fullDisks.length || fillingDisks || oomKills || failedDaemons(machine).length || machine.instances.some(isBroken)) {
     return ["bad", "in trouble"];
   }
   return machine.isDrained ? ["busy", "drained"] : ["good", "up"];
@@ -147,6 +156,7 @@ function drawMachine(machine) {
   const about = [isPresent && machine.role, machine.name !== machine.address && machine.address, machine.osVersion];
   return element("li", tone,
     element("div", "", line(element("h3", "", machine.name), atEnd(badge(tone, state))), quiet(about.filter(Boolean).join(" · "))),
+    charts({ id: machine.id, happenings: machine.happenings }),
     usage && element("div", "usage", gauge("CPU", usage.cpu), gauge("Memory", usage.memory), gauge("Disk", usage.disk)),
     tiles.length > 0 && element("ul", "tiles", tiles.map(tile), hidden > 0 && element("li", "badge idle", `${hidden} more`)),
     failedDaemons(machine).map((name) => failure(`${name} has failed`)),
@@ -165,20 +175,17 @@ function showMachines() {
   const { compare } = new Intl.Collator("en", { numeric: true });
   fitting.sort((one, other) => rank.get(one) - rank.get(other) || compare(one.name, other.name));
   const summary = wanted ? `${fitting.length} of ${overview.machines.length} match` : area("machines");
-  section("machines", summary, fitting, (machine) => machine.id, drawMachine);
-}
-
-function size(bytes) {
-  const step = Math.min(4, Math.floor(Math.log2(Math.max(bytes, 1)) / 10));
-  const number = bytes / 1024 ** step;
-  return `${number.toFixed(number < 10 && step ? 1 : 0)} ${["B", "KiB", "MiB", "GiB", "TiB"][step]}`;
+  const withMarks = (machine) => (
+    { ...machine, happenings: failuresOf(({ kind, subject }) => kind === "machine" && subject === machine.name) });
+  const items = fitting.map((machine, at) => (at < limits.machines ? withMarks(machine) : machine));
+  section("machines", summary, items, (machine) => machine.id, drawMachine);
+  drawCharts();
 }
 
 function logsButton(name) {
   const button = element("button", "action", "Logs");
   button.setAttribute("aria-label", `Logs of ${name}`);
-  button.onclick = () => openLogs(name);
-  return button;
+  return Object.assign(button, { logsOf: name, onclick: () => openLogs(name) });
 }
 
 function link(url) {
@@ -197,24 +204,30 @@ function extent({ isStopped, isJob, runs, healthy, wanted, stable, next }) {
 
 function drawService(service) {
   const name = quoted(service.shortName);
-  const { stable, next, wanted, updated, load } = service;
+  const { stable, next, wanted, updated, load, restarts, imageUpdate } = service;
   const author = service.askedBy ? `, asked by ${service.askedBy}` : "";
   const history = service.versions.toReversed().map(({ number, time, failure: why }) => (
     element("p", "quiet", `version ${number}, ${localTime(time)}${why ? `: ${why}` : ""}`)));
-  const commands = [service.phase === "waiting" && `promote ${name}`, `logs -f ${name}`,
+  const instances = service.places.map(({ unit, machine, condition, startedAt, restarts: own }) => element("p", "",
+    `${shortName(unit)} on ${machine}`, quiet(` · ${condition}${startedAt ? ` · up since ${localTime(startedAt)}` : ""}${own ? ` · ${counted(own, "restart")}` : ""}`)));
+  const commands = [service.phase === "waiting" && `promote ${name}`, `logs -f ${name}`, `stats ${name}`,
     service.canRollBack && `rollback ${name}`, service.canGrow && `scale ${name} ${wanted + 1}`];
   const figure = (label, text) => element("span", "figure", load ? [quiet(`${label} `), text] : []);
   const row = element("summary", "service",
     element("strong", "", service.shortName),
     element("code", "quiet", service.imageLabel),
-    element("span", "", [stable, next].filter(Boolean).map((number) => `v${number}`).join(" → "), quiet(` · ${extent(service)}`)),
+    element("span", "", [stable, next].filter(Boolean).map((number) => `v${number}`).join(" → "), quiet(` · ${extent(service)}`),
+      restarts > 0 && [quiet(" · "), element("span", "failure", counted(restarts, "restart"))]),
     figure("CPU", `${(load?.cpu / 10).toFixed(load?.cpu < 100 ? 1 : 0)} %`),
     figure("Memory", size(load?.memory * 1024)),
     atEnd(service.isStopped ? badge("idle", "stopped") : badge(PHASES[service.phase], service.phase)));
-  row.title = "Versions and commands";
+  row.title = "Instances, versions and commands";
   return element("li", "with-action",
-    element("details", "", row, history, commands.filter(Boolean).map((words) => command(`corebox ${words}`))),
+    element("details", "", row, instances, history, commands.filter(Boolean).map((words) => command(`corebox ${words}`))),
     logsButton(service.shortName),
+    charts({ name: service.shortName.toLowerCase(), happenings: service.happenings }),
+    imageUpdate && (failure(imageUpdate.failure && `The update to the newer image of ${imageUpdate.tag} has failed: ${imageUpdate.failure}`)
+      || element("p", "", badge("busy", "newer image"), quiet(` ${imageUpdate.tag}, since ${localTime(imageUpdate.since).slice(0, -3)}; see corebox outdated`))),
     next && element("div", "", quiet(`${updated} of ${wanted} have version ${next}${author}`), bar(100 * updated / Math.max(wanted, 1))),
     failure(service.problem || (service.hasReturned && `The last deploy has failed: ${service.versions.at(-1).failure}`)));
 }
@@ -226,6 +239,25 @@ function drawVolume({ name, place, bytes, lastBackup, skipped }) {
     quiet([place && `on ${place}`, bytes !== null && size(bytes)].filter(Boolean).join(" · ")), atEnd(backup)));
 }
 
+function drawReleases({ releases }) {
+  const draw = ({ number, time, by, commit, changes, state, hasFailed }) => element("div", "release",
+    element("strong", "", String(number)), element("time", "", localTime(time).slice(0, -3)),
+    element("span", "", changes, quiet([by && ` · by ${by}`, commit && ` · ${commit.slice(0, 7)}`].join(""))),
+    element("span", hasFailed ? "failure" : state === "runs" ? "" : "quiet", state));
+  const [last] = releases;
+  return element("li", "volume", details(`${counted(releases.length, "release")}, the last at ${localTime(last.time).slice(0, -3)}`, releases.map(draw)));
+}
+
+// Adds the machines of its instances, and the marks of its charts.
+function described(service, instances) {
+  const isOwn = (name) => shortName(name).split("@")[0] === service.shortName;
+  const deploys = service.versions.map(({ number, time }) => ({ time, text: `version ${number}`, tone: "deploy" }));
+  const rollbacks = overview.events.filter(({ subject, text }) => subject === service.shortName && text.startsWith("rolls back"));
+  deploys.push(...rollbacks.map(({ time, text }) => ({ time, text, tone: "deploy" })));
+  const failures = failuresOf(({ kind, subject }) => kind !== "machine" && isOwn(subject));
+  return { ...service, places: (instances.get(service.shortName) ?? []).slice(0, TILES_MAX), happenings: [...deploys, ...failures] };
+}
+
 // A stack keeps its node, so that each of its rows keeps the focus and its open details.
 function showServices() {
   const rank = (service) => Object.keys(PHASES).indexOf(service.phase);
@@ -233,16 +265,22 @@ function showServices() {
   const stacks = Map.groupBy(sorted, (service) => service.stack);
   const volumes = Map.groupBy(overview.volumes, (volume) => volume.stack);
   const places = new Map(overview.machines.map(({ id, name }) => [id, name]));
+  const placed = overview.machines.flatMap(({ name, instances }) => instances.map((one) => ({ ...one, machine: name })));
+  const instances = Map.groupBy(placed, ({ unit }) => shortName(unit).split("@")[0]);
   const summary = stacks.size ? `${overview.services.length} in ${counted(stacks.size, "stack")}` : ifKnown("none yet; corebox deploy starts one");
   section("services", summary, [...stacks.keys()], (name) => name, (name) => (
     element("li", "", line(element("h3", "", name), element("span", "sites"), atEnd(logsButton(name))), element("ul", "rows"))));
 
   for (const node of document.querySelector(".stacks").children) {
-    const services = stacks.get(node.key).toSorted((one, other) => one.name.localeCompare(other.name));
+    const services = stacks.get(node.key).toSorted((one, other) => one.name.localeCompare(other.name))
+      .map((service) => described(service, instances));
+    const releases = Object.hasOwn(overview.releases, node.key) ? overview.releases[node.key] : [];
     const own = (volumes.get(node.key) ?? []).map((volume) => ({ ...volume, place: places.get(volume.machine) }));
     fill(node.querySelector(".sites"), [...new Set(services.flatMap((service) => service.sites))], (url) => url, link);
-    fill(node.querySelector("ul"), [...services, ...own], (item) => item.name, (item) => (item.phase ? drawService(item) : drawVolume(item)));
+    fill(node.querySelector("ul"), [...services, ...own, ...(releases.length ? [{ name: "", releases }] : [])], (item) => item.name,
+      (item) => (item.phase ? drawService : item.releases ? drawReleases : drawVolume)(item));
   }
+  drawCharts();
 }
 
 function drawRoute({ rule, target, healthy }) {
@@ -267,7 +305,7 @@ function showRoutes() {
 function showStore() {
   const backup = overview.lastBackup ? `; last backup of the store itself ${localTime(overview.lastBackup)}` : "";
   section("store", area("store") + backup, overview.members, (member) => member.id, (member) => (
-    element("li", "", line(element("strong", "", member.name || member.id), quiet(member.url), member.isLeader && quiet("leader"),
+    element("li", "", line(element("strong", "", member.label || member.id), quiet(member.url), member.isLeader && quiet("leader"),
       atEnd(member.isHealthy ? badge("good", "healthy") : badge("bad", "unhealthy"))))));
 }
 
@@ -313,7 +351,10 @@ async function follow() {
   let [seen, answeredAt] = [0, 0];
   for (;;) {
     const response = await authorized(`overview?after=${seen}`, AbortSignal.timeout(POLL_TIMEOUT_MS));
-    if (response?.status === 401) return showAge(`${oldSince(answeredAt)}Open the URL that corebox dashboard has printed, with its token.`);
+    if (response?.status === 401) {
+      const why = location.hash ? "This token is not valid: it changes at each start of corebox dashboard. " : "";
+      return showAge(`${oldSince(answeredAt)}${why}Open the URL that corebox dashboard has printed, with its token.`);
+    }
     const edition = response?.status === 200 && await response.json().catch(() => null);
     if (!edition && response?.status !== 204) {
       showAge(`${oldSince(overview?.outage?.since ?? answeredAt)}corebox dashboard does not answer.`);
@@ -322,6 +363,7 @@ async function follow() {
     }
     answeredAt = Date.now() / 1000;
     if (edition) {
+      if (!overview) followCharts();
       let name;
       [seen, name, overview] = edition;
       document.getElementById("cluster").textContent = name;

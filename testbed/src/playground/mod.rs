@@ -134,7 +134,7 @@ fn run(
 
     let forwarder = Forwarder::start(lab.id(), machines.powered())?;
     let site = forwarder.add(site, Target::Machines(VULCAND_PORT))?;
-    let dashboard = Dashboard::start(operator, &forwarder)?;
+    let dashboard = Dashboard::start(operator, &forwarder, site.address().port())?;
     steps.step("the site answers", || guestbook::wait_for_page(site.address()))?;
 
     let _shell = shell::prepare(lab, operator, &dashboard.url)?;
@@ -192,9 +192,10 @@ struct Dashboard {
 }
 
 impl Dashboard {
-    fn start(operator: &Operator, forwarder: &Forwarder) -> Result<Self, LabError> {
+    fn start(operator: &Operator, forwarder: &Forwarder, site_port: u16) -> Result<Self, LabError> {
         let log = operator.home.join("dashboard.log");
-        let program = operator.program("exec corebox dashboard").start(Lifetime::Owned, &log)?;
+        let command = format!("exec corebox dashboard --site-port {site_port}");
+        let program = operator.program(&command).start(Lifetime::Owned, &log)?;
         let (port, token) = wait::until("the dashboard", HOST_TIMEOUT, || {
             let text = fs::read_to_string(&log).unwrap_or_default();
             Self::port_and_token(&text).ok_or(text)

@@ -196,8 +196,24 @@ impl Visitor<'_> {
         browser.value("document.querySelector('button').click()").unwrap();
         browser.sees("li", RECORD).unwrap();
 
+        let save = |text| {
+            format!("fetch(document.forms[0].action, {{method: 'POST', body: 'text={text}'}})")
+        };
+        let saves = ["+++", "twice", "twice"].map(save).join(", ");
+        browser.value(&format!("Promise.all([{saves}]).then(() => 0)")).unwrap();
+        browser.open(self.last_word("Site")).unwrap();
+        let count = |text| {
+            format!(
+                "[...document.querySelectorAll('li')].filter((it) => it.textContent.trim() == '{text}').length"
+            )
+        };
+        assert_eq!(["", "twice"].map(|text| browser.value(&count(text)).unwrap()), [0, 1]);
+
         browser.open(self.last_word("Dashboard")).unwrap();
         browser.sees(".service", "MiB").unwrap();
+        let port = |url: &str| url.rsplit(':').next().unwrap().to_owned();
+        let link = browser.value("document.querySelector('.sites a').href").unwrap();
+        assert_eq!(port(link.as_str().unwrap()), port(self.last_word("Site")));
         browser.sees(".volume", "guestbook_db").unwrap();
         browser
             .value("document.querySelector('[aria-label=\"Logs of guestbook\"]').click()")
