@@ -113,6 +113,13 @@ pub fn start(lab: &Lab) -> Result<RunningProgram, LabError> {
     Ok(running)
 }
 
+/// Pushes an image of busybox whose command is a script.
+pub fn push_busybox(lab: &Lab, name: &str, script: &str) -> Result<(), LabError> {
+    let fill = "mkdir bin && cp \"$0/bin/busybox\" bin/sh && ln -s sh bin/cat";
+    let settings = json!({"Cmd": ["/bin/sh", "-c", script], "StopSignal": "SIGKILL"});
+    push_image(lab, (name, "latest"), (fill, &crate::nodes::usr::unpacked()?), &settings)
+}
+
 /// Pushes this computer's `dnsmasq`, as a server of TCP and UDP.
 pub fn push_dnsmasq(lab: &Lab) -> Result<(), LabError> {
     let copy = "cp --parents \"$0\" $(ldd \"$0\" | grep -o '/[^ ]*') .

@@ -83,6 +83,8 @@ pub(crate) enum Need {
     Lints,
     /// Name servers that take updates, and their clients.
     NameServers,
+    /// A receiver of logs.
+    Syslog,
     /// Linter of the shipped shell scripts.
     Shellcheck,
     /// No cluster of `try` or `up` runs.
@@ -120,6 +122,7 @@ impl Need {
             Self::Gateway => {
                 &[("slirp4netns", "/usr/bin/slirp4netns"), ("nftables", "/usr/sbin/nft")]
             }
+            Self::Syslog => &[("rsyslog", "/usr/sbin/rsyslogd")],
             Self::NameServers => {
                 &[("bind9", "/usr/sbin/named"), ("bind9-dnsutils", "/usr/bin/dig")]
             }

@@ -48,6 +48,9 @@ pub(super) fn run(build: Build, cases: &[&str]) -> Result<(), Failure> {
     if ["soak_chaos", "soak_guide", "soak_sites"].iter().any(|name| selected.contains(name)) {
         packages::ensure(&[Need::NameServers])?;
     }
+    if selected.contains("soak_history") {
+        packages::ensure(&[Need::Syslog, Need::Browser])?;
+    }
     if selected.contains("soak_patroni") || selected.contains("soak_backups_of_four") {
         packages::ensure(&[Need::Nodes, Need::Archive])?;
         peers::patroni()?;
