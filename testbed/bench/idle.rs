@@ -11,9 +11,9 @@ use testbed::nodes::Node;
 use crate::figures::Figures;
 
 const ROWS: [&str; 2] = ["stacks", "workers"];
-const MEMBERS: [u8; 3] = [1, 2, 3];
+pub(super) const MEMBERS: [u8; 3] = [1, 2, 3];
 /// Time for the work that follows a change.
-const SETTLING: Duration = Duration::from_secs(10);
+pub(super) const SETTLING: Duration = Duration::from_secs(10);
 /// Length of a measurement: a multiple of the usual intervals.
 const MEASURED: Duration = Duration::from_secs(30);
 
@@ -43,12 +43,20 @@ pub(super) fn cores(hosting: &Hosting, nodes: &[u8]) -> Result<f64, LabError> {
         let micros = text.lines().find_map(|line| line.strip_prefix("usage_usec ")?.parse().ok());
         micros.map(|micros: f64| micros / 1e6).ok_or(LabError::Missing(text))
     };
-    let used = || nodes.iter().map(seconds).sum::<Result<f64, _>>();
+    rate(|| nodes.iter().map(seconds).sum())
+}
 
+/// Returns the growth of a counter in each second, once the cluster has settled.
+pub(super) fn rate(used: impl Fn() -> Result<f64, LabError>) -> Result<f64, LabError> {
     thread::sleep(SETTLING);
     let (before, began) = (used()?, Instant::now());
     thread::sleep(MEASURED);
     Ok((used()? - before) / began.elapsed().as_secs_f64())
+}
+
+/// `range` has the first and the last number.
+pub(super) fn deploy_stacks(hosting: &Hosting, range: &str) -> Result<(), LabError> {
+    hosting.run(&format!("sh -ec {} {range}", base::shell::quoted(STACKS))).map(drop)
 }
 
 fn add(figures: &mut Figures, names: [&str; 2], bar: f64, [few, many]: [f64; 2]) {
@@ -58,7 +66,7 @@ fn add(figures: &mut Figures, names: [&str; 2], bar: f64, [few, many]: [f64; 2])
 
 fn stacks(hosting: &Hosting, figures: &mut Figures) -> Result<(), LabError> {
     let with = |range: &str| {
-        hosting.run(&format!("sh -ec {} {range}", base::shell::quoted(STACKS)))?;
+        deploy_stacks(hosting, range)?;
         cores(hosting, &MEMBERS)
     };
 

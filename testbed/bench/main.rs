@@ -10,6 +10,7 @@ mod faults;
 mod figures;
 mod flannel;
 mod fleet;
+mod history;
 mod idle;
 mod ignition;
 mod isolation;
@@ -55,6 +56,8 @@ enum Benchmark {
     Daily(daily::Options),
     /// Backups, restores and moves, compared with `cp`, restic and an export; failovers of Patroni
     Data(data::Options),
+    /// Cost of the history in an idle cluster, and the size and the speed of a week
+    History(history::Options),
     /// CPU time of an idle cluster, with many stacks and with many workers
     Idle(idle::Options),
     /// Many files and a large download by Ignition, and a first boot
@@ -107,6 +110,7 @@ fn run(benchmark: &Benchmark) -> Result<(), LabError> {
         Benchmark::Confd(options) => confd::run(options),
         Benchmark::Daily(options) => daily::run(options),
         Benchmark::Data(options) => data::run(options),
+        Benchmark::History(options) => history::run(options),
         Benchmark::Idle(options) => idle::run(options),
         Benchmark::Ignition => ignition::run(),
         Benchmark::Isolation => isolation::run(),

@@ -25,8 +25,8 @@ use testbed::{proc, wait};
 use crate::figures::{Figures, median};
 
 const SOON: Duration = Duration::from_mins(1);
-const ROWS: [&str; 9] =
-    ["plain", "tls", "http2", "large", "idle", "key", "changes", "power", "routes"];
+const ROWS: [&str; 10] =
+    ["plain", "tls", "http2", "large", "idle", "key", "changes", "power", "log", "routes"];
 const PROXIES: [&str; 3] = ["vulcand", "nginx", "haproxy"];
 /// Port of the server. The proxies have the next ones, each with TLS at ten more.
 const SERVER: u16 = 18100;
@@ -71,6 +71,7 @@ pub(super) fn run(options: &Options) -> Result<(), LabError> {
         "idle" => site.idle(figures),
         "key" => site.key(figures),
         "changes" => site.changes(figures),
+        "log" => site.log(figures),
         "power" => site.power(figures),
         _ => site.routes(figures),
     })?;
@@ -287,6 +288,28 @@ impl Site<'_> {
                     p99,
                 );
             }
+        }
+        Ok(())
+    }
+
+    /// Compares a balancer that keeps its access log to one that does not. They take turns.
+    fn log(&self, figures: &mut Figures) -> Result<(), LabError> {
+        let (plain, port) = self.proxy("vulcand")?;
+        let flags = format!(
+            "vulcand -etcd http://{} -interface 127.0.0.1 -port {ALONE} -apiPort {}",
+            self.store.client,
+            ALONE + 1
+        );
+        let program = Program::line("taskset -c 0").arg(testbed::binary()).args(flags.split(' '));
+        let logging = self.start(program.env("LOGS_DIRECTORY", self.dir), ALONE)?;
+
+        let agent = "wrk.headers['User-Agent'] = 'Mozilla/5.0 (X11; Linux x86_64; rv:140.0) Gecko/20100101 Firefox/140.0'";
+        for _ in 0..self.options.rounds {
+            let without = self.load(&plain, &format!("http://127.0.0.1:{port}/small"), agent)?;
+            let with = self.load(&logging, &format!("http://127.0.0.1:{ALONE}/small"), agent)?;
+            let ratio = with.requests / without.requests;
+            figures.add_with_least("with the access log ÷ without", 0.9, ratio);
+            figures.add_with_least("the same by CPU time", 0.9, ratio * without.cpu / with.cpu);
         }
         Ok(())
     }

@@ -188,6 +188,7 @@ failure says with which words here it is told again.",
   cargo xtask bench faults [OPTIONS]   what those who put notice of clients that do wrong
   cargo xtask bench flannel [OPTIONS]  speed of the container network, and of its repairs
   cargo xtask bench fleet [OPTIONS]    time to start, list and move units; a thousand machines
+  cargo xtask bench history [OPTIONS]  cost of the history at rest; size and speed of a week
   cargo xtask bench idle [OPTIONS]     CPU time of an idle cluster, with many stacks and many workers
   cargo xtask bench ignition           many files, a large download and a first boot by Ignition
   cargo xtask bench rkt                starts, pulls and memory of rkt, compared with podman
@@ -224,6 +225,9 @@ Of `faults`:
 Of `flannel`:
   --rounds N         how many times; figures are medians [default: 3]
   --seconds N        how long each stream lasts [default: 2]
+
+Of `history`:
+  --rows NAME…       only these rows: idle week
 
 Of `idle`:
   --rows NAME…       only these rows: stacks workers
