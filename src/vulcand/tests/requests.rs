@@ -50,7 +50,7 @@ async fn failing_instance_is_counted_and_told_only_while_it_is_new() {
     rig.deploy(json!({}), &[(NEAR, 9001), (NEAR, 9100)]).await;
     let complaints = async || {
         for _ in 0..10 {
-            rig.who("http://h/", &[]).await;
+            rig.who("h/", &[]).await;
         }
         sleep(Duration::from_secs(3)).await;
 

@@ -278,7 +278,7 @@ impl<'a> Page<'a> {
         assert!(operator.refused(deploy).unwrap().contains("cannot be pulled"));
         browser.sees("#events", "coreos/example:none").unwrap();
         let text = self.element("main", "textContent").to_string();
-        assert!(!text.contains("pull.") && !text.contains("ExecStart"), "{text}");
+        assert!(!text.contains("pull.") && !text.contains("/bin/sh"), "{text}");
         assert_eq!(browser.console().unwrap(), json!([]));
 
         browser.open("about:blank").unwrap();
