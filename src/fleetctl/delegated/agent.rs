@@ -1,5 +1,5 @@
 //! `corebox deploy-agent`, the program of `corebox-deploy.service`: it gives each call of the role `deploy` a process,
-//! and runs the [`Checker`] of images.
+//! and asks the registries for newer images.
 
 use std::collections::BTreeMap;
 use std::io;
