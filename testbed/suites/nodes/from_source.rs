@@ -157,7 +157,7 @@ fn project_runs_from_its_dockerfile_and_its_logs_need_no_ssh() {
         site.0.cluster.remove(1);
         site.until("corebox ps web.app | grep 'node4.*healthy'");
         site.serves(2, "one");
-        site.until("corebox logs app 2>&1 | grep 'no logs from node1, which is lost'");
+        site.until("corebox logs app 2>&1 | grep 'node1 is lost; only a copy of its last hour is left'");
         site.until("corebox ps --context ci web.app | grep 'node4.*healthy'");
     });
 }
