@@ -11,7 +11,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags, StatxAttributes, StatxFlags};
+use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags};
 use rustix::io::Errno;
 
 /// Removes a file or a tree, if it exists. Symbolic links are not followed.
@@ -89,7 +89,13 @@ impl Walk {
             }
             match rustix::fs::unlinkat(directory, name, AtFlags::empty()) {
                 Ok(()) => {}
-                Err(Errno::ISDIR) => level.subdirectories.push(name.to_owned()),
+                // POSIX has the second code for a directory.
+                Err(errno)
+                    if errno == Errno::ISDIR
+                        || (errno == Errno::PERM && entry.file_type().is_dir()) =>
+                {
+                    level.subdirectories.push(name.to_owned());
+                }
                 Err(errno) => self.note(Path::new(&level.name).join(name), &explained(errno)),
             }
         }
@@ -116,11 +122,18 @@ fn remove_or_open(parent: impl AsFd, name: &OsStr) -> io::Result<Option<File>> {
     }
     let directory = open(parent, name)?;
     // It may have become one just now.
-    let found = rustix::fs::statx(&directory, "", AtFlags::EMPTY_PATH, StatxFlags::empty());
-    if found.is_ok_and(|found| found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT)) {
+    if is_mount_point(&directory).unwrap_or(false) {
         return Err(explained(Errno::BUSY));
     }
     Ok(Some(directory))
+}
+
+fn is_mount_point(directory: &File) -> io::Result<bool> {
+    crate::linux_only!({
+        use rustix::fs::{StatxAttributes, StatxFlags, statx};
+        let found = statx(directory, "", AtFlags::EMPTY_PATH, StatxFlags::empty())?;
+        Ok(found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+    })
 }
 
 fn open(parent: impl AsFd, name: &OsStr) -> io::Result<File> {

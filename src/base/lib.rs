@@ -4,7 +4,7 @@
 //!   cli     `Applet`, flags, output, the frame of a daemon
 //!   http    clients and servers; s3, docker                  url, env_file, image, route, yaml: formats
 //!   seams   disk, host, interfaces, net (with TLS), systemd
-//!   basics  clock, random, tasks, wait, limits, exit, journal, metrics
+//!   basics  board, clock, random, tasks, wait, limits, exit, journal, metrics
 //! ```
 //! A seam is a trait for one part of the outside world. Its directory has the real implementation, a twin in
 //! memory for tests and the simulation, and the contract that both pass. A seam executes one operation
@@ -13,6 +13,7 @@
 //! **Not here:** etcd's messages and clients (the crate `rpc`), and seams that only one product uses.
 
 pub mod backoff;
+pub mod board;
 pub mod cli;
 pub mod clock;
 pub mod directory;
@@ -35,6 +36,7 @@ pub mod image;
 pub mod interfaces;
 pub mod journal;
 pub mod limits;
+mod linux_only;
 pub mod metrics;
 pub mod missing;
 pub mod motd;

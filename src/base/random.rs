@@ -2,6 +2,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use ring::rand::{SecureRandom as _, SystemRandom};
+
 /// Source of random numbers (`SplitMix64`, Steele et al. 2014). Not for secrets.
 ///
 /// The algorithm is part of this crate, so that no update of a dependency changes the numbers of a
@@ -63,15 +65,14 @@ impl Random {
     }
 }
 
-/// Returns random bytes from the operating system, which nobody can guess. `N` is at most 256.
+/// Returns random bytes from the operating system, which nobody can guess.
 ///
 /// # Panics
 ///
 /// If the kernel returns no random numbers. Linux always does since 3.17.
 pub fn secret<const N: usize>() -> [u8; N] {
     let mut bytes = [0_u8; N];
-    let got = rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty());
-    assert_eq!(got.ok(), Some(N), "the kernel gives random numbers");
+    SystemRandom::new().fill(&mut bytes).expect("the kernel gives random numbers");
     bytes
 }
 

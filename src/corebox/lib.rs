@@ -36,35 +36,60 @@ mod reset;
 ///
 /// A new applet is one line here. `docs/contributing.md` has the whole checklist.
 pub const APPLETS: &[Applet] = &[
+    #[cfg(target_os = "linux")]
     provision::cli::coreos_cloudinit::APPLET,
+    #[cfg(target_os = "linux")]
     provision::cli::coreos_setup_environment::APPLET,
+    #[cfg(target_os = "linux")]
     provision::cli::coreos_metadata::APPLET,
+    #[cfg(target_os = "linux")]
     provision::cli::ignition::APPLET,
     provision::cli::ignition_validate::APPLET,
     provision::cli::butane::APPLET,
     provision::cli::ct::APPLET,
+    #[cfg(target_os = "linux")]
     provision::cli::update_ssh_keys::APPLET,
+    #[cfg(target_os = "linux")]
     etcd::cli::etcd::APPLET,
     etcdctl::APPLET,
     etcdctl::etcdutl::APPLET,
+    #[cfg(target_os = "linux")]
     etcd::cli::discovery::APPLET,
+    #[cfg(target_os = "linux")]
     fleet::cli::fleetd::APPLET,
     fleetctl::APPLET,
+    #[cfg(target_os = "linux")]
     flannel::cli::flanneld::APPLET,
+    #[cfg(target_os = "linux")]
     flannel::cli::flannel::APPLET,
+    #[cfg(target_os = "linux")]
     flannel::cli::mk_docker_opts::APPLET,
+    #[cfg(target_os = "linux")]
     rkt::cli::rkt::APPLET,
+    #[cfg(target_os = "linux")]
     rkt::cli::toolbox::APPLET,
+    #[cfg(target_os = "linux")]
     confd::APPLET,
+    #[cfg(target_os = "linux")]
     vulcand::cli::vulcand::APPLET,
     vulcand::cli::vctl::APPLET,
+    #[cfg(target_os = "linux")]
     update::cli::locksmithd::APPLET,
     update::cli::locksmithctl::APPLET,
+    #[cfg(target_os = "linux")]
     update::cli::update_engine::APPLET,
+    #[cfg(target_os = "linux")]
     update::cli::update_engine_client::APPLET,
     update::cli::omahad::APPLET,
+    #[cfg(target_os = "linux")]
     update::cli::coreos_install::APPLET,
 ];
+
+/// Applets and commands that change a machine, or serve on one. The client for macOS refuses them.
+const OF_MACHINES: &str = "confd coreos-cloudinit coreos-install coreos-metadata coreos-setup-environment discovery \
+    etcd etcd2 flannel flanneld fleetd ignition locksmithd mk-docker-opts rkt toolbox update-ssh-keys update_engine \
+    update_engine_client vulcand \
+    boot deploy-agent dns-keeper extensions kubernetes log-shipper memory-guard notifier prune-images reset trust-agent";
 
 /// Returns the command line of `corebox` itself.
 pub fn command(applets: &[Applet]) -> Command {

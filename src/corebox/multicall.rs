@@ -17,11 +17,21 @@ pub fn main(applets: &[Applet], args: impl IntoIterator<Item = OsString>) -> Exi
     let args = in_order(args.into_iter().collect());
     let mut output = Output::of_process();
     let exit = match pick(applets, &args) {
+        _ if let Some(name) = of_machines(&args).filter(|_| cfg!(not(target_os = "linux"))) => {
+            base::cli::needs_linux(name, &mut output)
+        }
         Pick::Applet(applet, args) => run(applet, args),
         Pick::Corebox => crate::run(applets, &args, &mut output),
         Pick::Unknown(name) => unknown(name, &mut output),
     };
     ExitCode::from(output.finish(exit).code())
+}
+
+/// Returns the name of the program or the command, if it is one that only machines have.
+fn of_machines(args: &[OsString]) -> Option<&'static str> {
+    let called = Path::new(args.first()?).file_name()?;
+    let name = if called == BINARY { args.get(1)? } else { called };
+    crate::OF_MACHINES.split_whitespace().find(|own| name == *own)
 }
 
 /// Moves `help` and `--context NAME` behind the command that they are for.
@@ -160,6 +170,24 @@ mod tests {
         assert_eq!(names.iter().collect::<BTreeSet<_>>().len(), names.len());
         for applet in APPLETS {
             assert_eq!((applet.command)().get_name(), applet.name);
+        }
+    }
+
+    #[test]
+    fn client_keeps_the_applets_of_operators() {
+        let is_kept = |name: &&str| {
+            let [linked, typed] = [vec![name.into()], vec![BINARY.into(), name.into()]];
+            assert_eq!(of_machines(&linked), of_machines(&typed));
+            of_machines(&typed).is_none()
+        };
+        let kept: Vec<_> = APPLETS.iter().flat_map(Applet::names).filter(is_kept).collect();
+        assert_eq!(
+            kept.join(" "),
+            "ignition-validate butane ct etcdctl etcdutl fleetctl vctl locksmithctl omahad"
+        );
+
+        for name in crate::OF_MACHINES.split_whitespace() {
+            assert!(!picked(&[BINARY, name]).starts_with("unknown"), "{name}");
         }
     }
 }

@@ -11,11 +11,18 @@
 //!
 //! **Not here:** the store's clients (`rpc`).
 
+#[cfg(target_os = "linux")]
 mod checksum;
+#[cfg(target_os = "linux")]
 pub mod cli;
+#[cfg(target_os = "linux")]
 pub mod cni;
+#[cfg(target_os = "linux")]
 pub mod daemon;
+#[cfg(target_os = "linux")]
 pub mod echo;
+#[cfg(target_os = "linux")]
 pub mod netlink;
+#[cfg(target_os = "linux")]
 pub mod udp;
 pub mod wire;

@@ -20,3 +20,11 @@ mod watchdog;
 
 /// Name of the binary.
 pub const BINARY: &str = "corebox";
+
+/// Refuses a program that the client for macOS lacks.
+pub fn needs_linux(name: &str, output: &mut output::Output) -> crate::exit::Exit {
+    output.complain(format_args!(
+        "{name} needs Linux; this program has only the operator's commands"
+    ));
+    crate::exit::Exit::Failure
+}

@@ -8,9 +8,8 @@ use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
-use rustix::fs::OFlags;
-
 use crate::disk::Appender;
+use crate::linux_only;
 
 /// Alignment of offsets, lengths and memory, in bytes. It suits all disks with sectors up to this size.
 const BLOCK_BYTES: usize = 4096;
@@ -34,8 +33,10 @@ pub(super) struct DirectAppender {
 impl DirectAppender {
     /// Opens a file to write at `end`. Fails if its file system does not support that.
     pub(super) fn open(path: &Path, end: u64) -> io::Result<Self> {
-        let flags = OFlags::DIRECT.bits().cast_signed();
-        let file = File::options().read(true).write(true).custom_flags(flags).open(path)?;
+        let mut options = File::options();
+        let file: io::Result<File> =
+            linux_only!(options.read(true).write(true).custom_flags(libc::O_DIRECT).open(path));
+        let file = file?;
         let memory = vec![0; BUFFER_BYTES + BLOCK_BYTES].into_boxed_slice();
         let start = memory.as_ptr().addr().next_multiple_of(BLOCK_BYTES) - memory.as_ptr().addr();
         let offset = end - end % BLOCK_BYTES as u64;

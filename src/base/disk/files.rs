@@ -7,15 +7,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustix::fs::FallocateFlags;
-use rustix::io::Errno;
 
 use crate::disk::direct::DirectAppender;
 use crate::disk::{Appender, Disk, DiskFile, Map, PlainAppender};
 use crate::file_lock::FileLock;
+use crate::linux_only;
 
 /// Files of this machine.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Files;
+
+/// Returns `true` if the kernel or the file system lacks a call, or one of its flags.
+fn is_not_offered(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::Unsupported | io::ErrorKind::InvalidInput)
+}
 
 impl DiskFile for File {
     fn len(&self) -> io::Result<u64> {
@@ -37,13 +42,16 @@ impl DiskFile for File {
     }
 
     fn write_zeros(&self, offset: u64, bytes: u64) -> io::Result<()> {
-        let flags = FallocateFlags::ZERO_RANGE | FallocateFlags::KEEP_SIZE;
-        match rustix::fs::fallocate(self, flags, offset, bytes) {
-            Err(Errno::OPNOTSUPP | Errno::INVAL) => {
+        let zeroed: io::Result<()> = linux_only!({
+            let flags = FallocateFlags::ZERO_RANGE | FallocateFlags::KEEP_SIZE;
+            rustix::fs::fallocate(self, flags, offset, bytes).map_err(Into::into)
+        });
+        match zeroed {
+            Err(error) if is_not_offered(&error) => {
                 let zeros = vec![0; usize::try_from(bytes).map_err(io::Error::other)?];
                 self.write_all_at(&zeros, offset)
             }
-            done => Ok(done?),
+            done => done,
         }
     }
 
@@ -56,7 +64,7 @@ impl DiskFile for File {
     }
 
     fn drop_cache(&self) -> io::Result<()> {
-        Ok(rustix::fs::fadvise(self, 0, None, rustix::fs::Advice::DontNeed)?)
+        linux_only!(Ok(rustix::fs::fadvise(self, 0, None, rustix::fs::Advice::DontNeed)?))
     }
 }
 
@@ -71,7 +79,7 @@ impl Disk for Files {
     fn appender(&self, path: &Path, end: u64) -> io::Result<Box<dyn Appender>> {
         Ok(match DirectAppender::open(path, end) {
             Ok(direct) => Box::new(direct),
-            Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+            Err(error) if is_not_offered(&error) => {
                 Box::new(PlainAppender { file: self.open(path)?, end })
             }
             Err(error) => return Err(error),

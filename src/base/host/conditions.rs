@@ -49,11 +49,12 @@ impl Conditions {
         // The exact figures would make each look a change.
         let rounded = |disk| DiskUse { used_bytes: 0, free_bytes: 0, ..disk };
         let uses = DiskUse::of_system().into_iter().map(rounded);
+        let is_synchronized: io::Result<bool> = crate::linux_only!(is_clock_synchronized());
         Self {
             full_disks: uses.filter(|disk| disk.percent() >= NEARLY_FULL_PERCENT).collect(),
             filling_disks: Vec::new(),
             oom_kills: None,
-            clock_unsynchronized: is_clock_synchronized().is_ok_and(|is| !is),
+            clock_unsynchronized: is_synchronized.is_ok_and(|is| !is),
         }
     }
 
@@ -175,6 +176,7 @@ impl OomWatch {
 }
 
 /// Asks the kernel, so the answer holds for any NTP client. The rule is that of `timedatectl`.
+#[cfg(target_os = "linux")]
 #[expect(unsafe_code, reason = "rustix has no adjtimex")]
 fn is_clock_synchronized() -> io::Result<bool> {
     /// The kernel's estimate of the error grows without corrections, and ends at this value.

@@ -7,6 +7,8 @@ use std::path::Path;
 
 use rustix::process::{Resource, getrlimit, setrlimit};
 
+use crate::linux_only;
+
 /// Mount point of procfs.
 pub const PROC: &str = "/proc";
 
@@ -61,15 +63,16 @@ pub fn raise_descriptors() -> io::Result<()> {
 /// once.
 #[expect(unsafe_code, reason = "rustix has no scheduling policies")]
 pub fn take_turns() -> io::Result<()> {
-    let parameters = libc::sched_param { sched_priority: 0 };
-    // SAFETY: the call reads the parameters, which outlive it. Zero is the calling thread.
-    let result = unsafe { libc::sched_setscheduler(0, libc::SCHED_BATCH, &raw const parameters) };
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    linux_only!({
+        let parameters = libc::sched_param { sched_priority: 0 };
+        // SAFETY: the call reads the parameters, which outlive it. Zero is the calling thread.
+        checked(unsafe { libc::sched_setscheduler(0, libc::SCHED_BATCH, &raw const parameters) })
+    })
 }
 
 /// Makes the kernel give memory to this process in small pages, so that it takes no more than it uses.
 pub fn use_small_pages() -> io::Result<()> {
-    Ok(rustix::thread::disable_transparent_huge_pages(true)?)
+    linux_only!(Ok(rustix::thread::disable_transparent_huge_pages(true)?))
 }
 
 /// Loads a kernel for the next `systemctl kexec`. The files are not needed afterwards.
@@ -79,14 +82,19 @@ pub fn load_kernel(kernel: &fs::File, initrd: &fs::File, options: &str) -> io::R
     let (bytes, no_flags) = (options.as_bytes_with_nul().len(), 0_usize);
     let [kernel, initrd] = [kernel, initrd].map(|file| libc::c_long::from(file.as_raw_fd()));
     // SAFETY: the call reads both files, which stay open, and as many bytes as `options` has.
-    let result = unsafe {
+    linux_only!(checked(unsafe {
         libc::syscall(libc::SYS_kexec_file_load, kernel, initrd, bytes, options.as_ptr(), no_flags)
-    };
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    }))
+}
+
+/// Returns the error of a system call that has not returned zero.
+fn checked(result: impl Into<i64>) -> io::Result<()> {
+    if result.into() == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Returns freed memory to the kernel. By itself mimalloc does so only while the program allocates.
 pub fn return_free_memory() {
+    #[cfg(target_os = "linux")]
     mimalloc::collect(true);
 }
 
@@ -113,9 +121,9 @@ fn parse(known: Process, stat: &str, status: &str, system: &str) -> Option<Proce
 #[expect(unsafe_code, reason = "rustix is built without its module `mm`")]
 pub fn lock_used_pages() -> io::Result<()> {
     // SAFETY: the call takes only flags, and changes the contents of no memory.
-    let result =
-        unsafe { libc::mlockall(libc::MCL_CURRENT | libc::MCL_FUTURE | libc::MCL_ONFAULT) };
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    linux_only!(checked(unsafe {
+        libc::mlockall(libc::MCL_CURRENT | libc::MCL_FUTURE | libc::MCL_ONFAULT)
+    }))
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::io;
 
 /// Returns the variable `guestinfo.NAME`, if it is set.
-#[cfg(target_arch = "x86_64")]
+#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
 pub(super) fn guestinfo(name: &str) -> io::Result<Option<String>> {
     if !vmw_backdoor::is_vmware_cpu() {
         return Err(io::ErrorKind::Unsupported.into());
@@ -15,7 +15,7 @@ pub(super) fn guestinfo(name: &str) -> io::Result<Option<String>> {
     Ok(value.map(String::from_utf8_lossy_owned))
 }
 
-#[cfg(not(target_arch = "x86_64"))]
+#[cfg(not(all(target_os = "linux", target_arch = "x86_64")))]
 pub(super) fn guestinfo(_name: &str) -> io::Result<Option<String>> {
     Err(io::ErrorKind::Unsupported.into())
 }

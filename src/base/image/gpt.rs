@@ -4,9 +4,10 @@
 
 use flate2::Crc;
 
+use crate::board::Board;
 use crate::image::{NEW_DISK, RootHash, Uuid};
 
-/// Type of the ROOT partition: 4f68bce3-e8cd-4db1-96e7-fbcaf984b709 (root, x86-64).
+/// Type of the ROOT partition: 4f68bce3-e8cd-4db1-96e7-fbcaf984b709 (root, x86-64), on all boards.
 const ROOT_TYPE: Uuid = Uuid([
     0x4f, 0x68, 0xbc, 0xe3, 0xe8, 0xcd, 0x4d, 0xb1, 0x96, 0xe7, 0xfb, 0xca, 0xf9, 0x84, 0xb7, 0x09,
 ]);
@@ -20,6 +21,25 @@ pub const ESP_TYPE: Uuid = Uuid([
 pub const OEM_TYPE: Uuid = Uuid([
     0x0f, 0xc6, 0x3d, 0xaf, 0x84, 0x83, 0x47, 0x72, 0x8e, 0x79, 0x3d, 0x69, 0xd8, 0x47, 0x7d, 0xe4,
 ]);
+
+/// Types of a slot's `/usr` and of its hash tree, from the Discoverable Partitions Specification.
+pub const fn slot_types(board: Board) -> [Uuid; 2] {
+    let [usr, verity]: [u128; 2] = match board {
+        Board::Amd64 => {
+            [0x8484_680c_9521_48c6_9c11_b072_0656_f69e, 0x77ff_5f63_e7b6_4633_acf4_1565_b864_c0e6]
+        }
+        Board::Arm64 => {
+            [0xb0e0_1050_ee5f_4390_949a_9101_b171_04e9, 0x6e11_a4e7_fbca_4ded_b9e9_e1a5_12bb_664e]
+        }
+    };
+    [Uuid(usr.to_be_bytes()), Uuid(verity.to_be_bytes())]
+}
+
+/// Returns the board of a disk, by the type of its slots.
+pub fn board(partitions: &[Partition]) -> Option<Board> {
+    let has = |kind| partitions.iter().any(|partition| partition.kind == kind);
+    Board::ALL.into_iter().find(|board| has(slot_types(*board)[0]))
+}
 
 /// Smallest size of a header in bytes.
 const HEADER_BYTES_MIN: usize = 92;

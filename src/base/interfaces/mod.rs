@@ -13,7 +13,9 @@ use std::io;
 use std::net::IpAddr;
 use std::pin::Pin;
 
+#[cfg_attr(target_os = "macos", path = "kernel_of_macos.rs")]
 pub mod kernel;
+#[cfg(target_os = "linux")]
 pub mod kernel_socket;
 mod memory;
 

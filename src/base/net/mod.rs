@@ -17,6 +17,8 @@ mod dial;
 mod layered;
 pub mod memory;
 mod prefixed;
+#[cfg_attr(target_os = "macos", path = "resolver_of_macos.rs")]
+mod resolver;
 pub mod srv;
 pub mod tls;
 pub mod tokio_net;

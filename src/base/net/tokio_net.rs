@@ -1,5 +1,4 @@
-//! The network of this machine, through tokio; names through hickory, since a static binary has
-//! no NSS.
+//! The network of this machine, through tokio.
 
 #![expect(clippy::disallowed_types, reason = "this is the seam")]
 
@@ -9,20 +8,15 @@ use std::os::fd::{AsFd, BorrowedFd, FromRawFd as _, OwnedFd};
 use std::path::Path;
 use std::time::Duration;
 
-use hickory_resolver::net::runtime::TokioRuntimeProvider;
-use hickory_resolver::proto::rr::{Name, RData};
-use hickory_resolver::{TokioResolver, system_conf};
-use parking_lot::Mutex;
 use rustix::net::sockopt;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
 
+use crate::net::resolver::Resolver;
 use crate::net::tls::ClientTls;
 use crate::net::{Accepted, Address, Alpn, Call, Caller, Incoming, Io, Net};
 
 /// Where static names are kept, read before any server is asked.
 const HOSTS: &str = "/etc/hosts";
-/// The file that lists the name servers.
-const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// Time without a byte after which the kernel probes a connection, and the time between two probes:
 /// as etcd. After the nine probes that Linux sends (`tcp(7)`), so after five minutes, a connection
 /// whose other end vanished ends.
@@ -35,7 +29,7 @@ const FIRST_INHERITED: i32 = 3;
 /// Sockets of this machine.
 #[derive(Debug, Default)]
 pub struct TokioNet {
-    resolver: Mutex<Option<SystemResolver>>,
+    resolver: Resolver,
     /// Trusts the CAs of this machine.
     tls: ClientTls,
     /// How many sockets the service manager handed over: `LISTEN_FDS`, if `LISTEN_PID` is ours.
@@ -48,44 +42,6 @@ impl TokioNet {
     pub fn with_inherited(count: i32) -> Self {
         Self { inherited: count.into(), ..Self::default() }
     }
-
-    async fn ask(&self, host: &str) -> io::Result<Vec<IpAddr>> {
-        let resolver = self.resolver(Path::new(RESOLV_CONF)).await?;
-        let found = resolver.lookup_ip(host).await.map_err(io::Error::other)?;
-        Ok(found.iter().collect())
-    }
-
-    /// Returns a resolver for the name servers that the file lists now.
-    async fn resolver(&self, resolv_conf: &Path) -> io::Result<TokioResolver> {
-        let text = tokio::fs::read_to_string(resolv_conf).await;
-        let mut known = self.resolver.lock();
-        match (&*known, text) {
-            (Some(known), Ok(text)) if known.text == text => Ok(known.resolver.clone()),
-            (_, Ok(text)) => {
-                let resolver = resolver_of(&text)?;
-                *known = Some(SystemResolver { text, resolver: resolver.clone() });
-                Ok(resolver)
-            }
-            // The file is missing for a moment while some programs replace it.
-            (Some(known), Err(_)) => Ok(known.resolver.clone()),
-            (None, Err(error)) => Err(error),
-        }
-    }
-}
-
-/// A resolver, and the text of `resolv.conf` that it was made from.
-#[derive(Debug)]
-struct SystemResolver {
-    text: String,
-    resolver: TokioResolver,
-}
-
-fn resolver_of(resolv_conf: &str) -> io::Result<TokioResolver> {
-    let (config, options) =
-        system_conf::parse_resolv_conf(resolv_conf).map_err(io::Error::other)?;
-    let mut builder = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
-    *builder.options_mut() = options;
-    builder.build().map_err(io::Error::other)
 }
 
 impl Incoming for TcpListener {
@@ -161,41 +117,19 @@ impl Net for TokioNet {
             }
             let hosts = tokio::fs::read_to_string(HOSTS).await.unwrap_or_default();
             let known = in_hosts(&hosts, host);
-            if known.is_empty() { self.ask(host).await } else { Ok(known) }
+            if known.is_empty() { self.resolver.addresses(host).await } else { Ok(known) }
         })
     }
 
     fn services<'a>(&'a self, name: &'a str) -> Call<'a, Vec<(String, u16)>> {
-        Box::pin(async move {
-            let found = match self.resolver(Path::new(RESOLV_CONF)).await?.srv_lookup(name).await {
-                Ok(found) => found,
-                Err(error) if error.is_no_records_found() => return Ok(Vec::new()),
-                Err(error) => return Err(io::Error::other(error)),
-            };
-            let targets = found.answers().iter().filter_map(|record| {
-                let RData::SRV(service) = &record.data else { return None };
-                Some((service.target.to_ascii().trim_end_matches('.').to_owned(), service.port))
-            });
-            // The target `.` says that there is no such service.
-            Ok(targets.filter(|(host, _)| !host.is_empty()).collect())
-        })
+        Box::pin(self.resolver.services(name))
     }
 
     fn names_of(&self, address: IpAddr) -> Call<'_, Vec<String>> {
         Box::pin(async move {
             let hosts = tokio::fs::read_to_string(HOSTS).await.unwrap_or_default();
             let known = names_in_hosts(&hosts, address);
-            if !known.is_empty() {
-                return Ok(known);
-            }
-            let resolver = self.resolver(Path::new(RESOLV_CONF)).await?;
-            let found = resolver.reverse_lookup(Name::from(address)).await;
-            let found = found.map_err(io::Error::other)?;
-            let names = found.answers().iter().filter_map(|record| {
-                let RData::PTR(name) = &record.data else { return None };
-                Some(name.0.to_ascii())
-            });
-            Ok(names.collect())
+            if known.is_empty() { self.resolver.names_of(address).await } else { Ok(known) }
         })
     }
 
@@ -311,21 +245,6 @@ mod tests {
         assert!(sockopt::socket_keepalive(&socket).unwrap());
         assert_eq!(sockopt::tcp_keepidle(&socket).unwrap(), KEEPALIVE);
         assert_eq!(sockopt::tcp_keepintvl(&socket).unwrap(), KEEPALIVE);
-    }
-
-    #[tokio::test]
-    async fn changed_name_servers_are_used() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("resolv.conf");
-        let net = TokioNet::default();
-        net.resolver(&path).await.map(drop).unwrap_err();
-        for attempts in [3, 4] {
-            let text = format!("nameserver 192.0.2.{attempts}\noptions attempts:{attempts}\n");
-            std::fs::write(&path, text).unwrap();
-            assert_eq!(net.resolver(&path).await.unwrap().options().attempts, attempts);
-        }
-        std::fs::remove_file(&path).unwrap();
-        assert_eq!(net.resolver(&path).await.unwrap().options().attempts, 4);
     }
 
     #[tokio::test]

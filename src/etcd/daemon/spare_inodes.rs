@@ -53,8 +53,13 @@ impl SpareInodes {
 
 /// Creates a file without a name on the file system of `directory`.
 pub(super) fn unnamed_file(directory: &Path) -> rustix::io::Result<OwnedFd> {
-    let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
-    rustix::fs::open(directory, flags, Mode::RUSR | Mode::WUSR)
+    cfg_select! {
+        target_os = "linux" => {
+            let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
+            rustix::fs::open(directory, flags, Mode::RUSR | Mode::WUSR)
+        }
+        _ => Err(rustix::io::Errno::NOTSUP),
+    }
 }
 
 impl Disk for SpareInodes {

@@ -210,7 +210,7 @@ impl Journal {
 
 fn sync(folder: &Path) -> Result<(), FileError> {
     File::open(folder)
-        .and_then(|file| Ok(rustix::fs::syncfs(file)?))
+        .and_then(|file| base::linux_only!(Ok(rustix::fs::syncfs(file)?)))
         .map_err(failed("sync", folder))
 }
 

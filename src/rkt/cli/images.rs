@@ -18,6 +18,7 @@ use crate::image::store::{Image, Store};
 use crate::image::trust::{self, Key};
 use crate::image::{self, Policy, archive};
 use crate::unused_images::{sweep, without_pod};
+use base::board::Board;
 use base::cli::runtime::on_this_thread;
 use base::clock::{Clock as _, SystemClock, Timestamp};
 use base::durable_file::{self, Attributes};
@@ -263,7 +264,7 @@ pub(super) fn cat_manifest(call: &mut Invocation<'_>) -> Result<()> {
         "acKind": "ImageManifest",
         "acVersion": "0.8.11",
         "name": name,
-        "labels": ([("version", version), ("os", "linux"), ("arch", "amd64")].map(named)),
+        "labels": ([("version", version), ("os", "linux"), ("arch", Board::OWN.name())].map(named)),
         "app": {
             "exec": ([&settings.entrypoint[..], &settings.cmd].concat()),
             "user": user,

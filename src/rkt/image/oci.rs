@@ -7,6 +7,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::error::{Cannot as _, Failure, Result, failure};
+use base::board::Board;
 use base::sha256::Sha256;
 use hex::FromHex;
 
@@ -19,7 +20,6 @@ pub(crate) const ACCEPTED: &str = "application/vnd.oci.image.index.v1+json, \
     application/vnd.docker.distribution.manifest.v2+json";
 /// Most layers of an image. Docker builds no more.
 const LAYERS_MAX: usize = 128;
-const PLATFORM: &str = "linux/amd64";
 
 /// SHA-256 of a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -115,7 +115,8 @@ impl Manifest {
     pub(crate) fn for_this_machine(&self) -> Result<Option<Digest>> {
         // Higher variants need newer CPUs.
         let fitting = self.manifests.iter().filter_map(|entry| match &entry.platform {
-            Some(platform) => (platform.name() == PLATFORM).then_some((&*platform.variant, entry)),
+            Some(platform) => (platform.name() == format!("linux/{}", Board::OWN))
+                .then_some((&*platform.variant, entry)),
             None => Some(("~", entry)),
         });
         match fitting.min_by_key(|(variant, _)| *variant) {
@@ -149,7 +150,7 @@ impl Manifest {
 }
 
 fn other_platform(platforms: &str) -> Failure {
-    failure!("it is for {platforms}, and this machine is {PLATFORM}")
+    failure!("it is for {platforms}, and this machine is linux/{}", Board::OWN)
 }
 
 /// Settings of an image for its app.
@@ -190,8 +191,8 @@ impl Settings {
             config: Settings,
         }
         let File { platform, config } = parse(bytes, "config")?;
-        let fits = ["", "linux"].contains(&&*platform.os)
-            && ["", "amd64", "386"].contains(&&*platform.architecture);
+        let fits =
+            ["", "linux"].contains(&&*platform.os) && Board::OWN.runs(&platform.architecture);
         if fits { Ok(config) } else { Err(other_platform(&platform.name())) }
     }
 

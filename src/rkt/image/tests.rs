@@ -27,7 +27,7 @@ use base::net::MemoryNet;
 use base::tasks::Tasks;
 use base::url::Origin;
 
-const CONFIG: &str = r#"{"os":"linux","architecture":"amd64","config":{"Cmd":["a"],"Env":null}}"#;
+const CONFIG: &str = r#"{"os":"linux","config":{"Cmd":["a"],"Env":null}}"#;
 
 /// Returns a tar file. An entry is a name, and a content or the target of a link.
 fn tar(entries: &[(EntryType, &str, &str)]) -> Vec<u8> {

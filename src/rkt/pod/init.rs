@@ -8,7 +8,7 @@ use crate::image::oci::Settings;
 pub(super) const TINI: &str = "/usr/bin/tini-static";
 pub(super) const TINI_INSIDE: &str = "/dev/init";
 
-/// Names of the signals 1 to 31 on x86-64.
+/// Names of the signals 1 to 31 on x86-64 and arm64.
 const SIGNALS: &str = "HUP INT QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 PIPE ALRM TERM STKFLT CHLD CONT STOP \
     TSTP TTIN TTOU URG XCPU XFSZ VTALRM PROF WINCH IO PWR SYS";
 /// Real-time signals as glibc and Docker number them.

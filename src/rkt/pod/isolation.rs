@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::error::{Result, failure};
+use base::board::Board;
 
 /// Those of Docker without `MKNOD`, because nothing filters the use of devices.
 const CAPABILITIES: &str = "AUDIT_WRITE CHOWN DAC_OVERRIDE FOWNER FSETID KILL NET_BIND_SERVICE NET_RAW \
@@ -135,7 +136,10 @@ impl Filter {
             let kill = || json!({"names": self.refused, "action": "SCMP_ACT_KILL_PROCESS"});
             rules.push(self.errno.map_or_else(kill, |errno| refuse(json!(self.refused), errno)));
         }
-        let architectures = ["SCMP_ARCH_X86_64", "SCMP_ARCH_X86"];
+        let architectures = match Board::OWN {
+            Board::Amd64 => ["SCMP_ARCH_X86_64", "SCMP_ARCH_X86"],
+            Board::Arm64 => ["SCMP_ARCH_AARCH64", "SCMP_ARCH_ARM"],
+        };
         json!({"defaultAction": "SCMP_ACT_ALLOW", "architectures": architectures, "syscalls": rules})
     }
 }

@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+#[cfg(target_os = "linux")]
 use socket2::{SockFilter, SockRef};
 use tokio::time::Instant;
 
@@ -13,6 +14,7 @@ use base::limits::CONNECT_TIMEOUT;
 use base::net::{Address, Incoming, Net, first_address, within};
 
 /// Program of classic BPF that drops each TCP segment with the flag SYN.
+#[cfg(target_os = "linux")]
 const WITHOUT_SYN: [SockFilter; 4] = {
     const LOAD_BYTE: u16 = 0x30;
     const JUMP_IF_SET: u16 = 0x45;
@@ -87,9 +89,10 @@ impl Sockets {
 /// Lets no further client into the queue, so that it can run empty before [`close`]. Such a client repeats its SYN,
 /// and is then refused.
 pub(super) fn ignore_new_clients(incoming: &dyn Incoming) {
-    if let Some(descriptor) = incoming.descriptor()
-        && let Err(error) = SockRef::from(&descriptor).attach_filter(&WITHOUT_SYN)
-    {
+    let Some(descriptor) = incoming.descriptor() else { return };
+    let attached: io::Result<()> =
+        base::linux_only!(SockRef::from(&descriptor).attach_filter(&WITHOUT_SYN));
+    if let Err(error) = attached {
         tracing::warn!(%error, "the last clients may be reset");
     }
 }

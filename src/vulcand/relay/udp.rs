@@ -79,9 +79,14 @@ pub(super) async fn open(
     Ok(())
 }
 
+fn socket_for(address: SocketAddr) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
+    socket.set_nonblocking(true).map(|()| socket)
+}
+
 fn bind(address: IpAddr, port: u16) -> io::Result<UdpSocket> {
     let address = SocketAddr::new(address, port);
-    let socket = Socket::new(Domain::for_address(address), Type::DGRAM.nonblocking(), None)?;
+    let socket = socket_for(address)?;
     if address.is_ipv6() {
         socket.set_only_v6(false)?;
         setsockopt(&socket, sockopt::Ipv6RecvPacketInfo, &true)?;
@@ -139,9 +144,7 @@ impl Port {
 
         let target =
             self.targets.in_turn().into_iter().next().filter(|_| flows.len() < CLIENTS_MAX)?;
-        let socket =
-            Socket::new(Domain::for_address(target.address), Type::DGRAM.nonblocking(), None)
-                .ok()?;
+        let socket = socket_for(target.address).ok()?;
         socket.connect(&target.address.into()).ok()?;
         let socket = UdpSocket::from_std(socket.into()).ok()?;
 

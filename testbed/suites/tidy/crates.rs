@@ -51,8 +51,7 @@ struct Dependency {
 
 impl Metadata {
     fn read() -> Self {
-        let flags =
-            "metadata --locked --format-version 1 --filter-platform x86_64-unknown-linux-gnu";
+        let flags = "metadata --locked --format-version 1 --filter-platform host-tuple";
         let json = Program::new(env!("CARGO")).args(flags.split(' ')).run(Duration::from_mins(1));
         serde_json::from_str(&json.unwrap()).unwrap()
     }
@@ -102,6 +101,27 @@ fn tests_of_all_products_see_the_same_features() {
         let has_it = product.dependencies.iter().any(|used| used.name == "features");
         assert!(has_it, "`features` is not a dev-dependency of `{}`", product.name);
     }
+}
+
+/// Without Apple's SDK, a library that needs a framework or its headers cannot be linked.
+#[test]
+fn client_for_macos_needs_neither_linux_nor_an_sdk() {
+    let flags = "tree --locked --package corebox --target aarch64-apple-darwin --edges normal --prefix none";
+    let tree =
+        Program::new(env!("CARGO")).args(flags.split(' ')).run(Duration::from_mins(5)).unwrap();
+    assert!(tree.contains("\nring "), "{tree}");
+
+    let words = [
+        "netlink",
+        "mimalloc",
+        "core-foundation",
+        "security-framework",
+        "system-configuration",
+        "objc",
+    ];
+    let is_unfit =
+        |line: &&str| words.iter().any(|word| line.split(' ').take(1).any(|it| it.contains(word)));
+    assert_eq!(tree.lines().filter(is_unfit).collect::<BTreeSet<_>>(), BTreeSet::new());
 }
 
 #[test]

@@ -35,7 +35,7 @@ impl Trusted {
     /// Trusts the CAs of this machine.
     pub(super) fn of_system() -> io::Result<Self> {
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        roots.add_parsable_certificates(system_certificates()?);
         if roots.is_empty() {
             let why = "no CA certificates; install `ca-certificates`";
             return Err(io::Error::new(io::ErrorKind::NotFound, why));
@@ -148,6 +148,19 @@ impl Trusted {
         sent.chain(self.authorities.iter().cloned())
             .any(|one| is_short_rsa(&one) && issuers.iter().any(|name| **name == *one.subject))
     }
+}
+
+#[cfg(target_os = "linux")]
+#[expect(clippy::unnecessary_wraps, reason = "other systems read one file")]
+fn system_certificates() -> io::Result<Vec<CertificateDer<'static>>> {
+    Ok(rustls_native_certs::load_native_certs().certs)
+}
+
+/// A program that reads the keychain links only with Apple's SDK.
+#[cfg(not(target_os = "linux"))]
+fn system_certificates() -> io::Result<Vec<CertificateDer<'static>>> {
+    let named = crate::cli::environment::variable("SSL_CERT_FILE");
+    files::certificates(named.as_deref().unwrap_or("/etc/ssl/cert.pem").as_ref())
 }
 
 /// Returns `true` if a certificate says that it signs no others. webpki does not ask a trusted one.

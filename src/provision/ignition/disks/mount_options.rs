@@ -1,7 +1,6 @@
 //! Lets the kernel judge the mount options of a file system that does not exist yet.
 
-use rustix::io::Errno;
-use rustix::mount::{FsOpenFlags, fsconfig_set_flag, fsconfig_set_string, fsopen};
+use std::io;
 
 use crate::ignition::error::{IgnitionError, refuse};
 
@@ -72,16 +71,23 @@ pub(super) fn need_trial(format: &str, options: &[String]) -> bool {
 
 /// Checks each option by itself.
 pub(super) fn check(format: &str, options: &[String]) -> Result<(), IgnitionError> {
-    for option in of_driver(options) {
-        // Without the right to mount, the check is left to the mount itself.
-        let Ok(context) = fsopen(format, FsOpenFlags::FSOPEN_CLOEXEC) else { return Ok(()) };
+    // Without the right to mount, the check is left to the mount itself.
+    match of_driver(options).find(|option| is_refused(format, option).unwrap_or(false)) {
+        Some(option) => refuse(format!("`{option}` is not a mount option of {format}")),
+        None => Ok(()),
+    }
+}
+
+fn is_refused(format: &str, option: &str) -> io::Result<bool> {
+    base::linux_only!({
+        use rustix::io::Errno;
+        use rustix::mount::{FsOpenFlags, fsconfig_set_flag, fsconfig_set_string, fsopen};
+
+        let context = fsopen(format, FsOpenFlags::FSOPEN_CLOEXEC)?;
         let set = match option.split_once('=') {
             Some((name, value)) => fsconfig_set_string(&context, name, value),
             None => fsconfig_set_flag(&context, option),
         };
-        if matches!(set, Err(Errno::INVAL | Errno::RANGE)) {
-            return refuse(format!("`{option}` is not a mount option of {format}"));
-        }
-    }
-    Ok(())
+        Ok(matches!(set, Err(Errno::INVAL | Errno::RANGE)))
+    })
 }
