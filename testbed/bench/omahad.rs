@@ -42,7 +42,9 @@ pub(super) fn run(options: &Options) -> Result<(), LabError> {
     let dir = LabFolders::create()?.dir;
     let packages = Store::new(dir.join("packages"));
     let failed = |error: &dyn std::error::Error| LabError::Missing(testbed::error::chain(error));
-    packages.add("2.0.0", 1, |out| out.write_all(b"payload")).map_err(|error| failed(&error))?;
+    packages
+        .add(("2.0.0", base::board::Board::default()), 1, |out| out.write_all(b"payload"))
+        .map_err(|error| failed(&error))?;
     packages.offer("2.0.0").map_err(|error| failed(&error))?;
     let mut member =
         TestEnv::new(&dir.display().to_string(), "store")?.cluster(&["one"])?.remove(0);

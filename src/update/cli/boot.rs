@@ -8,6 +8,7 @@ use clap::{ArgMatches, Args, CommandFactory as _, FromArgMatches as _, Parser, S
 use crate::cli::update_engine;
 use crate::engine::daemon::slots;
 use crate::wire::boot_files::{KernelOptions, OPTIONS};
+use base::board::Board;
 use base::cli::BINARY;
 use base::cli::output::Output;
 use base::durable_file::{self, Attributes};
@@ -84,7 +85,7 @@ fn change(Changes { add, remove, esp }: &Changes) -> Result<KernelOptions, Strin
     let options = added.map_err(|error| error.to_string())?;
     if options != before {
         let path = esp.join(OPTIONS);
-        durable_file::replace(&path, &options.to_file(), Attributes::default())
+        durable_file::replace(&path, &options.to_file(Board::OWN), Attributes::default())
             .map_err(|error| chain(&error))?;
         // On FAT, the new name leads to the content only after a sync of the file.
         let synced = std::fs::File::open(&path).and_then(|file| file.sync_all());

@@ -14,6 +14,7 @@ use crate::engine::daemon::Seams;
 use crate::engine::download::Download;
 use crate::engine::feed::FeedClient;
 use crate::engine::source::Source;
+use crate::installer::release::directory_of;
 use crate::installer::{
     ConfigError, Image, ImageError, OpenError, Proof, Target, TargetError, VARIABLES,
     add_boot_entry, add_cloud_config, add_ignition, add_kernel_options, add_oem_files,
@@ -22,6 +23,7 @@ use crate::installer::{
 use crate::wire::boot_files::KernelOptions;
 use crate::wire::feed::is_feed;
 use crate::wire::payload::key::{BadKey, TrustedKeys};
+use base::board::Board;
 use base::cli::applet::Applet;
 use base::cli::output::Output;
 use base::cli::{BINARY, daemon};
@@ -98,7 +100,7 @@ struct Cli {
     #[arg(long)]
     boot_entry: bool,
 
-    /// Accept a disk behind a controller from which the system cannot boot
+    /// Accept another board, and a disk behind a controller from which the system cannot boot
     #[arg(long, conflicts_with = "boot_entry")]
     for_another_machine: bool,
 
@@ -114,9 +116,9 @@ struct Cli {
     #[arg(short = 'C', value_name = "CHANNEL")]
     channel: Option<String>,
 
-    /// Has no effect: the image is for x86-64
+    /// Board of the image: `amd64-usr` or `arm64-usr` [default: that of this machine]
     #[arg(short = 'B', value_name = "BOARD")]
-    board: Option<String>,
+    board: Option<Board>,
 
     /// Has no effect: the image finds out its platform
     #[arg(short, value_name = "OEM")]
@@ -154,6 +156,8 @@ enum Failure {
     Twice(PathBuf),
     #[error("`--key` cannot verify the image, which has no `.sig` beside it")]
     Unsigned,
+    #[error("this machine is {own}, and could not boot an image for {0}", own = Board::OWN)]
+    OtherBoard(Board),
     #[error("the disk is not erased")]
     Declined,
 }
@@ -169,6 +173,7 @@ impl Hint for Failure {
             Self::Target(TargetError::Controller { .. }) => {
                 "choose another disk, or give `coreos-install --for-another-machine`"
             }
+            Self::OtherBoard(_) => "`coreos-install --for-another-machine` writes it anyway",
             Self::Keys(_) => "name the public key with `coreos-install --key`",
             Self::Unsigned => "fetch the signature, or leave the key out to install without one",
             Self::Declined => "answer `yes`, or use `coreos-install --yes`",
@@ -182,6 +187,12 @@ impl Hint for Failure {
             | Self::Open(_) => return None,
         };
         Some(hint.to_owned())
+    }
+}
+
+impl Cli {
+    fn board(&self) -> Board {
+        self.board.unwrap_or(Board::OWN)
     }
 }
 
@@ -208,7 +219,7 @@ async fn install(
     output: &mut Output,
     stop: CancellationToken,
 ) -> Result<(), Failure> {
-    let (disk, host) = (&*seams.disk, &*seams.host);
+    let (disk, host, board) = (&*seams.disk, &*seams.host, cli.board());
     let targets = targets(&cli, seams)?;
     let device_path = targets[0].device.clone();
     if let Some(path) = cli.oem_files.clone() {
@@ -254,7 +265,7 @@ async fn install(
     let opened = targets.iter().map(open).collect::<Result<Vec<_>, Failure>>()?;
     let old: Vec<_> =
         opened.iter().flat_map(|(_, file)| partition_table(&**file)).map(|it| it.uuid).collect();
-    let esp = blocking(move || replace(image, proof.as_ref(), &opened)).await?;
+    let esp = blocking(move || replace(image, proof.as_ref(), board, &opened)).await?;
     drop(claims);
 
     for target in &targets {
@@ -271,7 +282,7 @@ async fn install(
         add_ignition(host, &partitions()?, &config).await?;
     }
     if let Some(options) = &cli.kernel_options {
-        add_kernel_options(host, &partitions()?, options).await?;
+        add_kernel_options(host, &partitions()?, options, board).await?;
     }
     if let Some(esp) = esp.filter(|_| cli.boot_entry && Path::new(VARIABLES).exists())
         && let Err(why) = add_boot_entry(VARIABLES.as_ref(), &esp, &old)
@@ -298,6 +309,7 @@ fn targets(cli: &Cli, seams: &Seams) -> Result<Vec<Target>, Failure> {
 
     if !cli.for_another_machine {
         targets[0].check_controller()?;
+        (cli.board() == Board::OWN).ok_or(Failure::OtherBoard(cli.board()))?;
     }
     Ok(targets)
 }
@@ -306,12 +318,13 @@ fn targets(cli: &Cli, seams: &Seams) -> Result<Vec<Target>, Failure> {
 fn replace(
     mut source: Box<dyn Source>,
     proof: Option<&Proof>,
+    board: Board,
     disks: &[(Target, Arc<dyn DiskFile>)],
 ) -> Result<Option<Partition>, ImageError> {
     let ((target, disk), mut output) = (&disks[0], Output::of_process());
 
     let mut show = |percent| output.progress(format_args!("checking the image: {percent} %"));
-    let verified = verify(&mut *source, proof, target.bytes, &mut show);
+    let verified = verify(&mut *source, proof, (board, target.bytes), &mut show);
     output.progress("");
     verified?;
 
@@ -366,13 +379,14 @@ async fn open(
                 // CoreOS has this name for the latest version.
                 let wanted = cli.version.as_deref().filter(|version| *version != "current");
                 let (source, proof, version) =
-                    open_in_feed(&seams.web, &client, (wanted, IMAGE), stop).await?;
+                    open_in_feed(&seams.web, &client, (wanted, cli.board(), IMAGE), stop).await?;
                 output.complain(format_args!("the image has version {version}"));
                 return Ok((source, Some(proof)));
             }
             Some(base) => {
                 let version = cli.version.as_ref().map_or_default(|it| format!("/{it}"));
-                let url = format!("{base}{version}/{IMAGE}");
+                let url =
+                    format!("{}/{IMAGE}", directory_of(&format!("{base}{version}"), cli.board()));
                 Image::at_url(&seams.web, url, &Download::default(), stop).await?
             }
             None => {

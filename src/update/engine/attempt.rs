@@ -286,9 +286,10 @@ impl Attempt<'_> {
         self.report(EventType::DownloadStarted).await;
         self.set(Operation::Downloading);
         let (seams, trusted, announced) = (self.seams.clone(), keys.clone(), offer.clone());
+        let board = self.config.board;
         let check = move || {
             let slots = slots(&seams)?;
-            let manifest = verify(&mut *payload, &trusted, announced.as_ref())?;
+            let manifest = verify(&mut *payload, &trusted, announced.as_ref(), board)?;
             manifest.iter().try_for_each(|manifest| slots.check_new(&manifest.usr.root_hash))?;
             let version =
                 manifest.map(|manifest| manifest.version).or(announced.map(|offer| offer.version));

@@ -7,9 +7,10 @@ use std::path::Path;
 
 use crate::engine::orders::Orders;
 use crate::wire::age::PACKAGES_DATE;
-use crate::wire::feed::{self, BOARD};
+use crate::wire::feed;
 use crate::wire::omaha::APP_ID;
 use crate::wire::payload::key::{BadKey, TrustedKeys};
+use base::board::Board;
 use base::env_file;
 use base::host::Host;
 use base::net::tls::TlsFiles;
@@ -18,13 +19,11 @@ use base::net::tls::TlsFiles;
 pub const OF_CLUSTER: &str = "/etc/corebox/settings/update.conf";
 
 /// Files with settings. The second and the third belong to the machine, the last two to the system.
-const FILES: [&str; 5] = [
-    OF_CLUSTER,
-    "/etc/coreos/update.conf",
-    FLATCAR,
-    "/usr/share/coreos/update.conf",
-    "/usr/share/coreos/release",
-];
+const FILES: [&str; 5] =
+    [OF_CLUSTER, "/etc/coreos/update.conf", FLATCAR, "/usr/share/coreos/update.conf", RELEASE];
+
+/// File in which the image names its version and its board. No other file can change the board.
+const RELEASE: &str = "/usr/share/coreos/release";
 
 /// File that configs for Flatcar write. Its server has the updates of that system.
 const FLATCAR: &str = "/etc/flatcar/update.conf";
@@ -64,7 +63,7 @@ pub struct Config {
     pub version: String,
     /// Day of Debian's index from which it has its packages; empty if that is unknown.
     pub packages_date: String,
-    pub board: String,
+    pub board: Board,
     pub app_id: String,
     /// Name and version of the platform.
     pub oem: (String, String),
@@ -103,7 +102,9 @@ impl Config {
             login: (!user.is_empty()).then(|| (user, setting("DOWNLOAD_PASSWORD"))),
             version: or(setting("COREOS_RELEASE_VERSION"), &value(&system, "VERSION")),
             packages_date: value(&system, PACKAGES_DATE),
-            board: or(setting("COREOS_RELEASE_BOARD"), BOARD),
+            board: value(&merged(host, &[RELEASE]), "COREOS_RELEASE_BOARD")
+                .parse()
+                .unwrap_or_default(),
             app_id: or(setting("COREOS_RELEASE_APPID"), APP_ID),
             oem: (value(&oem, "ID"), value(&oem, "VERSION_ID")),
             orders: Orders::read(host),

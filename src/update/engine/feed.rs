@@ -12,6 +12,7 @@ use crate::wire::age;
 use crate::wire::feed::{self, BadFeed, CLOCK_DIFFERENCE_MAX, Entry, Feed, NoVersion};
 use crate::wire::omaha::offer::Offer;
 use crate::wire::payload::key::TrustedKeys;
+use base::board::Board;
 use base::clock::Timestamp;
 use base::durable_file::WriteError;
 use base::http::download::{Retries, RetryPolicy, Transient, is_transient_status};
@@ -64,9 +65,9 @@ pub struct FeedClient<'a> {
 }
 
 impl FeedClient<'_> {
-    /// Returns the current feed, for an installation.
-    pub async fn read(&self) -> Result<Feed, FeedError> {
-        self.fetch(WebRequest::get(self.url), feed::BOARD, 0).await
+    /// Returns the current feed of a board, for an installation.
+    pub async fn read(&self, board: Board) -> Result<Feed, FeedError> {
+        self.fetch(WebRequest::get(self.url), board, 0).await
     }
 
     /// Returns the next version of a machine, or the `wanted` one. `None` if it runs that.
@@ -81,7 +82,7 @@ impl FeedClient<'_> {
         let seen = preferences.get_for(Preference::FeedSerial, &place);
         let seen = seen.and_then(|serial| serial.parse().ok()).unwrap_or(0);
         let request = login(WebRequest::get(self.url), config.login.as_ref());
-        let feed = self.fetch(request, &config.board, seen).await?;
+        let feed = self.fetch(request, config.board, seen).await?;
 
         preferences.set_for(
             Preference::FeedSerial,
@@ -116,18 +117,20 @@ impl FeedClient<'_> {
     async fn fetch(
         &self,
         mut request: WebRequest,
-        board: &str,
+        board: Board,
         seen: u64,
     ) -> Result<Feed, FeedError> {
+        request.url = feed::url_for(self.url, board);
         // An earlier feed from a proxy would look like a replay.
         request.headers.push((CACHE_CONTROL, "no-cache".to_owned()));
         let mut retries = Retries::new(RETRIES);
         let response = loop {
             let failure = match self.web.fetch(&request, TIMEOUT, feed::BYTES_MAX).await {
                 Ok(response) if response.status.is_success() => break response,
-                Ok(response) => {
-                    FeedError::Status { url: redacted(self.url), status: response.status.as_u16() }
-                }
+                Ok(response) => FeedError::Status {
+                    url: redacted(&request.url),
+                    status: response.status.as_u16(),
+                },
                 Err(error) => error.into(),
             };
             retries.wait_after(failure).await?;

@@ -83,7 +83,7 @@ impl UpdateServer {
         let os = Os {
             version: "CoreBox".to_owned(),
             platform: "CoreBox".to_owned(),
-            service_pack: format!("{}_x86_64", config.version),
+            service_pack: format!("{}_{}", config.version, config.board.cpu()),
             arch: String::new(),
         };
         let app = App {
@@ -96,7 +96,7 @@ impl UpdateServer {
             aleph_version: identity.aleph_version,
             machine_id: identity.machine_id,
             machine_alias: config.alias.clone(),
-            board: config.board.clone(),
+            board: config.board.coreos_name(),
             ..App::default()
         };
         Some(Self { web: web.clone(), url, os, app })

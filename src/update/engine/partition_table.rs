@@ -129,7 +129,8 @@ pub(crate) fn create(disk: &dyn DiskFile, bytes: u64, labels: &[&str]) {
     disk.set_len(bytes).unwrap();
     let mut entries = vec![0; 128 * 128];
     for (entry, label) in entries.as_chunks_mut::<128>().0.iter_mut().zip(labels) {
-        entry[0] = 1;
+        let [kind, _] = gpt::slot_types(base::board::Board::Amd64);
+        entry[..16].copy_from_slice(&gpt::in_table_order(kind));
         for (at, unit) in label.encode_utf16().enumerate() {
             entry[LABEL + 2 * at..LABEL + 2 * at + 2].copy_from_slice(&unit.to_le_bytes());
         }

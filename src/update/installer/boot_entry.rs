@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{self, Write as _};
 use std::path::Path;
 
+use base::board::Board;
 use base::image::Uuid;
 use base::image::gpt::{Partition, in_table_order};
 
@@ -13,7 +14,6 @@ pub const VARIABLES: &str = "/sys/firmware/efi/efivars";
 const GLOBAL: &str = "8be4df61-93ca-11d2-aa0d-00e098032b8c";
 /// Attributes of a variable that lasts, and that firmware and system can read.
 const LASTING: [u8; 4] = [7, 0, 0, 0];
-const LOADER: &str = r"\EFI\systemd\systemd-bootx64.efi";
 /// Beginning of the node of a device path that names a network card.
 const CARD_NODE: [u8; 4] = [3, 11, 37, 0];
 const SECTOR_BYTES: u64 = 512;
@@ -66,9 +66,10 @@ fn ordered(order: &[u16], entries: &BTreeMap<u16, Vec<u8>>, erased: &[Uuid], own
 }
 
 fn entry(esp: &Partition) -> Vec<u8> {
-    let text = |text| utf16(text).chain([0, 0]).collect::<Vec<_>>();
+    let text = |text: &str| utf16(text).chain([0, 0]).collect::<Vec<_>>();
     let length = |bytes: usize| u16::try_from(bytes).unwrap_or(u16::MAX).to_le_bytes();
-    let (place, file) = (esp.bytes(SECTOR_BYTES), text(LOADER));
+    let loader = format!(r"\EFI\systemd\systemd-boot{}.efi", Board::OWN.uefi_name());
+    let (place, file) = (esp.bytes(SECTOR_BYTES), text(&loader));
 
     let path = [
         &[4, 1, 42, 0][..], // a partition

@@ -1,9 +1,14 @@
 //! The disk controllers and network cards that the image drives. Its builder and the installers read these lists.
 
+use base::board::Board;
+
 /// Kernel modules of the controllers from which a machine can boot. The initrd has them.
-pub const DISK_DRIVERS: &str = "virtio_blk virtio_scsi hv_storvsc vmw_pvscsi mptspi mptsas sym53c8xx xen_blkfront \
+const DISK_DRIVERS: &str = "virtio_blk virtio_scsi hv_storvsc vmw_pvscsi mptspi mptsas sym53c8xx xen_blkfront \
     ahci ata_piix nvme vmd aacraid hpsa megaraid_sas mpi3mr mpt3sas smartpqi sd_mod \
     mmc_block sdhci_pci sdhci_acpi usb_storage uas xhci_pci ehci_pci";
+
+/// Those of them that the kernel for arm64 lacks.
+const ONLY_AMD64: [&str; 2] = ["vmd", "vmw_pvscsi"];
 
 /// Kernel modules of network cards.
 pub const CARD_DRIVERS: &str = "virtio_net hv_netvsc mana vmxnet3 xen_netfront ena gve \
@@ -12,6 +17,12 @@ pub const CARD_DRIVERS: &str = "virtio_net hv_netvsc mana vmxnet3 xen_netfront e
 
 /// Drivers between a disk and its controller.
 const BETWEEN: [&str; 7] = ["sd", "sd_mod", "mmcblk", "mmc_block", "usb", "usbcore", "hub"];
+
+/// Returns the kernel modules of the controllers from which a machine of a board can boot.
+pub fn disk_drivers<'a>(board: Board) -> impl Iterator<Item = &'a str> {
+    let all = DISK_DRIVERS.split_whitespace();
+    all.filter(move |driver| board == Board::Amd64 || !ONLY_AMD64.contains(driver))
+}
 
 /// Returns the driver of a disk's controller if the initrd lacks it. `drivers` are those of the disk and of the devices
 /// above it. A virtual disk has none.

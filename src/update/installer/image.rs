@@ -17,6 +17,7 @@ use crate::engine::source::{FileSource, Source};
 use crate::installer::Proof;
 use crate::wire::feed;
 use crate::wire::payload::key::SIGNATURE_BYTES;
+use base::board::Board;
 use base::disk::Disk;
 use base::http::web::{WebClient, WebError, WebRequest, redacted};
 
@@ -110,10 +111,10 @@ impl Image {
 pub async fn open_in_feed(
     web: &Arc<WebClient>,
     client: &FeedClient<'_>,
-    (version, name): (Option<&str>, &str),
+    (version, board, name): (Option<&str>, Board, &str),
     stop: CancellationToken,
 ) -> Result<(Box<dyn Source>, Proof, String), OpenError> {
-    let feed = client.read().await?;
+    let feed = client.read(board).await?;
     let entry = feed.offered().find(|entry| version.is_none_or(|it| it == entry.version));
     let missing = || OpenError::NotInFeed(version.unwrap_or("its latest version").to_owned());
     let (entry, file) = entry.and_then(|it| Some((it, it.files.get(name)?))).ok_or_else(missing)?;

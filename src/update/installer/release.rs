@@ -14,6 +14,7 @@ use crate::engine::feed::{FeedClient, FeedError};
 use crate::installer::{Image, OpenError};
 use crate::wire::feed;
 use crate::wire::payload::key::{BadKey, TrustedKeys};
+use base::board::Board;
 use base::cli::output::Output;
 use base::clock::{Clock as _, SystemClock};
 use base::disk::Files;
@@ -30,6 +31,8 @@ pub const PROGRAM: &str = "corebox";
 pub const KERNEL: &str = "vmlinuz";
 pub const INITRD: &str = "corebox-pxe.initrd";
 pub const IMAGE: &str = "corebox.img.zst";
+/// Archive with the program `kexec`, for a kernel that cannot load the next one by itself.
+pub const KEXEC: &str = "kexec.tar";
 /// Limits for the download of one file.
 const FILE_BYTES_MAX: usize = 1 << 30;
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_hours(1);
@@ -49,6 +52,10 @@ pub enum ReleaseError {
     NoRelease(PathBuf, #[source] io::Error),
     #[error("`{0}` of the release does not have its sum in {SUMS} or the feed")]
     WrongSum(&'static str),
+    #[error(
+        "the release is for {found}, and one for {wanted} is needed; `cargo xtask dist --boards {wanted}` builds it"
+    )]
+    Board { found: Board, wanted: Board },
     #[error("the feed offers no version")]
     NoVersion,
     #[error("the feed has no `{name}` of version {version}")]
@@ -84,33 +91,37 @@ pub struct Release {
 }
 
 impl Release {
-    /// Takes the files with these `names` from a directory, a URL or a feed. `key` is the public key that has signed them.
+    /// Takes the files of a board with these `names` from a directory, a URL or a feed. `key` is the public key that has signed them.
     pub async fn open(
         (release, key): (&str, Option<&Path>),
-        names: &[&'static str],
+        (board, names): (Board, &[&'static str]),
         output: &mut Output,
     ) -> Result<Self> {
         let all: Vec<_> = names.iter().copied().chain([OPTIONS]).collect();
         let downloads = tempfile::tempdir().map_err(failed("write to", &std::env::temp_dir()))?;
         let is_url = release.contains("://");
-        let folder = if is_url { downloads.path() } else { Path::new(release) };
+        let own = &directory_of(release, board);
+        // A copy of a board's directory may have any name.
+        let local = Some(Path::new(own)).filter(|it| it.exists()).unwrap_or(release.as_ref());
+        let folder = if is_url { downloads.path() } else { local };
 
         let signer = key.map(Signer::read).transpose()?;
         let sums = match &signer {
             _ if !is_url => read_sums(folder, signer.as_ref(), output)?,
             None => return Err(ReleaseError::NoKey),
             Some(signer) if feed::is_feed(release) => {
-                fetch_from_feed(release, &signer.keys, &all, folder, output).await?
+                fetch_from_feed((release, board), &signer.keys, &all, folder, output).await?
             }
             Some(signer) => {
                 // A wrong key shows before the large files are fetched.
-                download_all(release, &[SUMS, "SHA256SUMS.sig"], folder, output).await?;
+                download_all(own, &[SUMS, "SHA256SUMS.sig"], folder, output).await?;
                 let sums = read_sums(folder, Some(signer), output)?;
-                download_all(release, &all, folder, output).await?;
+                download_all(own, &all, folder, output).await?;
                 sums
             }
         };
 
+        check_board(&folder.join(PROGRAM), board)?;
         let parts = names
             .iter()
             .map(|name| Ok((*name, checked(folder, name, &sums)?)))
@@ -121,19 +132,38 @@ impl Release {
     }
 }
 
+/// Returns the directory or the URL with the files of a board, unless `release` is that already.
+pub(crate) fn directory_of(release: &str, board: Board) -> String {
+    let release = release.trim_end_matches('/');
+    let own = format!("{}/{}", release.trim_suffix(&format!("/{board}")), board.directory());
+    if board.is_default() { release.to_owned() } else { own }
+}
+
+/// Refuses a release whose program is for another board.
+fn check_board(program: &Path, wanted: Board) -> Result<()> {
+    let mut head = Vec::new();
+    let read = File::open(program).and_then(|file| file.take(1 << 10).read_to_end(&mut head));
+    read.map_err(failed("read", program))?;
+
+    match Board::of_program(&head) {
+        Some(found) if found != wanted => Err(ReleaseError::Board { found, wanted }),
+        Some(_) | None => Ok(()),
+    }
+}
+
 fn web() -> WebClient {
     WebClient::new(Arc::new(TokioNet::default()), PROGRAM).with_proxies(Proxies::of_process())
 }
 
 /// Downloads files of a feed's latest version. Returns their sums, as [`SUMS`] would list them.
 async fn fetch_from_feed(
-    url: &str,
+    (url, board): (&str, Board),
     keys: &TrustedKeys,
     names: &[&'static str],
     folder: &Path,
     output: &mut Output,
 ) -> Result<String> {
-    let feed = FeedClient { web: &web(), url, keys, now: SystemClock.now() }.read().await?;
+    let feed = FeedClient { web: &web(), url, keys, now: SystemClock.now() }.read(board).await?;
     let entry = feed.offered().next().ok_or(ReleaseError::NoVersion)?;
     output.complain(format_args!("The feed offers version {}.", entry.version));
 

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::wire::boot_files::{KernelOptions, OPTIONS};
+use base::board::Board;
 use base::durable_file::{self, Attributes, WriteError};
 use base::host::{Host, Program};
 
@@ -76,8 +77,9 @@ pub async fn add_kernel_options(
     host: &dyn Host,
     partitions: &[(PathBuf, String)],
     options: &KernelOptions,
+    board: Board,
 ) -> Result<(), ConfigError> {
-    add_file(host, partitions, ("EFI-SYSTEM", OPTIONS), &options.to_file()).await
+    add_file(host, partitions, ("EFI-SYSTEM", OPTIONS), &options.to_file(board)).await
 }
 
 /// Copies a directory to the OEM partition.

@@ -5,6 +5,7 @@ use std::io::{self, BufRead as _, BufReader, Read};
 use crate::engine::partition_table::reader;
 use crate::engine::source::{Source, TransferError};
 use crate::wire::payload::key::{SIGNATURE_BYTES, TrustedKeys};
+use base::board::Board;
 use base::disk::DiskFile;
 use base::image::{Uuid, gpt};
 use base::sha256::Sha256;
@@ -29,6 +30,8 @@ pub enum ImageError {
         /// Size by its table.
         whole_bytes: u64,
     },
+    #[error("the image is for {found}, not for {wanted}")]
+    Board { found: Board, wanted: Board },
     #[error("the image is not signed with a trusted key")]
     Signature,
     #[error("the image does not have the hash that the feed names")]
@@ -51,21 +54,35 @@ pub enum Proof {
     Digest([u8; 32]),
 }
 
-/// Reads an image, and refuses all that [`write()`] would refuse for a disk of this size.
+/// Reads an image. Refuses one for another board, and all that [`write()`] would refuse for a disk of this size.
 pub fn verify(
     source: &mut dyn Source,
     proof: Option<&Proof>,
-    room_bytes: u64,
+    (board, room_bytes): (Board, u64),
     progress: &mut dyn FnMut(u64),
 ) -> Result<(), ImageError> {
     if proof.is_none() {
         // Only the table and the size of a plain file can be wrong.
         let first = piece(&mut SourceReader::new(source, false))?;
         if !first.starts_with(&ZSTD) {
+            check_board(&first, board)?;
             return check_size(size_of(source)?, whole_bytes(&first)?, room_bytes);
         }
     }
-    unpack(source, proof, room_bytes, &mut |_, _| Ok(()), progress)
+    let mut check = |at, piece: Vec<u8>| if at == 0 { check_board(&piece, board) } else { Ok(()) };
+    unpack(source, proof, room_bytes, &mut check, progress)
+}
+
+/// Refuses the first piece of an image for another board.
+fn check_board(first: &[u8], wanted: Board) -> Result<(), ImageError> {
+    let read =
+        |at: u64, bytes| Some(first.get(usize::try_from(at).ok()?..)?.get(..bytes)?.to_vec());
+    let table = gpt::read_copy(512, first.len() as u64 / 512, read);
+    let all = table.and_then(|(_, head, entries)| gpt::partitions(&gpt::header(&head)?, &entries));
+    match gpt::board(&all.unwrap_or_default()) {
+        Some(found) if found != wanted => Err(ImageError::Board { found, wanted }),
+        Some(_) | None => Ok(()),
+    }
 }
 
 /// Writes an image. A proof is checked again before the disk can boot. `progress` receives the written part
@@ -89,9 +106,9 @@ pub fn write(
             first = piece;
             Ok(())
         } else if sum.is_none() {
-            disk.write_zeros(at, piece.len() as u64)
+            disk.write_zeros(at, piece.len() as u64).map_err(ImageError::Write)
         } else {
-            disk.write_at(at, &piece)
+            disk.write_at(at, &piece).map_err(ImageError::Write)
         }
     };
     unpack(source, proof, room_bytes, &mut put, progress)?;
@@ -123,7 +140,7 @@ fn unpack(
     source: &mut dyn Source,
     proof: Option<&Proof>,
     room_bytes: u64,
-    put: &mut dyn FnMut(u64, Vec<u8>) -> io::Result<()>,
+    put: &mut dyn FnMut(u64, Vec<u8>) -> Result<(), ImageError>,
     progress: &mut dyn FnMut(u64),
 ) -> Result<(), ImageError> {
     source.read_in_order();
@@ -140,7 +157,7 @@ fn unpack(
             if next.is_empty() || end > room_bytes {
                 return check_size(end, whole_bytes, room_bytes);
             }
-            put(at, next).map_err(ImageError::Write)?;
+            put(at, next)?;
             progress((end * 100 / whole_bytes).min(100));
             (at, next) = (end, piece(image)?);
         }
@@ -247,7 +264,7 @@ mod tests {
         let mut source = FileSource::new(memory_file(image));
         let signature = pair(secret).0.sign(&Sha256::digest(image));
         let proof = Proof::Signature(pair(1).1, signature);
-        let verdict = verify(&mut source, Some(&proof), 4 << 20, &mut |_| {});
+        let verdict = verify(&mut source, Some(&proof), (Board::Amd64, 4 << 20), &mut |_| {});
         let result = write(&mut source, Some(&proof), &*target, &mut |_| {});
         assert_eq!(format!("{verdict:?}"), format!("{result:?}"), "it fails only after erasing");
         let mut bytes = vec![0; 3 << 20];
@@ -278,5 +295,14 @@ mod tests {
         assert_matches!(written(&large, 1), Err(ImageError::TooLarge(_)));
         let compressed = zstd::encode_all(&image[..], 3).unwrap();
         assert_matches!(written(&compressed[..compressed.len() - 9], 1), Err(ImageError::Read(_)));
+    }
+
+    #[test]
+    fn image_of_the_other_board_is_refused() {
+        for bytes in [image(), zstd::encode_all(&image()[..], 3).unwrap()] {
+            let mut source = FileSource::new(memory_file(&bytes));
+            let verdict = verify(&mut source, None, (Board::Arm64, 4 << 20), &mut |_| {});
+            assert_matches!(verdict, Err(ImageError::Board { found: Board::Amd64, .. }));
+        }
     }
 }

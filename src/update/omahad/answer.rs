@@ -12,6 +12,7 @@ use crate::omahad::store::Package;
 use crate::wire::omaha::APP_ID;
 use crate::wire::omaha::request::{self, Event, EventResult, EventType, InstallSource, Request};
 use crate::wire::omaha::response::{self, Action, App, Manifest, Response, Status, UpdateCheck};
+use base::board::Board;
 use base::clock::Timestamp;
 
 /// Name of this server in its responses.
@@ -93,10 +94,13 @@ impl Answers<'_> {
         let Some(verdict) = verdict else { return without(Status::INTERNAL) };
         self.remember(app, &verdict);
         let Some(version) = verdict.version() else { return without(Status::NO_UPDATE) };
-        let Some(package) =
-            self.published.packages.iter().find(|package| package.version == version)
+        let Some(package) = self.packages_for(app).find(|package| package.version == version)
         else {
-            warn!(version, "this server has no payload of the version; publish it here, too");
+            warn!(
+                version,
+                board = app.board,
+                "this server has no payload of the version; publish it here, too"
+            );
             return without(Status::INTERNAL);
         };
         UpdateCheck {
@@ -107,9 +111,15 @@ impl Answers<'_> {
         }
     }
 
+    /// Returns the published versions for the board of a machine. One that names none is amd64.
+    fn packages_for(&self, app: &request::App) -> impl Iterator<Item = &Package> {
+        let board = if app.board.is_empty() { Ok(Board::default()) } else { app.board.parse() };
+        self.published.packages.iter().filter(move |package| board == Ok(package.board))
+    }
+
     /// Returns the version that a person has named on the machine. `1.2` stands for the latest `1.2.*`.
     fn named(&self, app: &request::App) -> Verdict {
-        let versions = || self.published.packages.iter().map(|package| &package.version);
+        let versions = || self.packages_for(app).map(|package| &package.version);
         let prefix = format!("{}.", app.target_version.trim_end_matches('.'));
         let exact = versions().find(|version| **version == app.target_version);
         let found = exact.or_else(|| versions().find(|version| version.starts_with(&prefix)));

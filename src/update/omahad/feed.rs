@@ -5,7 +5,9 @@
 //! update-key.pub.pem          public key, for installations
 //! corebox-VERSION.update      payload
 //! corebox-VERSION.img.zst …   files of a build, each with the version in its name
+//! SHA256SUMS-VERSION          their sums, under these names
 //! ```
+//! The feed for arm64 is in the same directory. Its files have `-arm64` before the version.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,9 +17,12 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use crate::omahad::publish::{ABOUT, About, Build, PublishError, Unpatched, map};
-use crate::wire::feed::{self, BOARD, BadFeed, Entry, Feed, File};
+use crate::omahad::store::stem;
+use crate::wire::feed::{self, BadFeed, Entry, Feed, File};
+use crate::wire::kernel_name::is_version;
 use crate::wire::payload::key::{SigningKey, TrustedKeys};
 use crate::wire::rollout::is_older;
+use base::board::Board;
 use base::clock::Timestamp;
 use base::disk::{Files, remove_if_present};
 use base::durable_file::{self, Attributes, PendingFile, WriteError};
@@ -36,9 +41,11 @@ const OWN_PACKAGE: &str = "corebox";
 const COMMIT_DIGITS: usize = 8;
 
 /// Files of a build that get a signature beside them, if it has them. `*` stands for the version.
-const SIGNED: [&str; 10] = [
+const SIGNED: [&str; 13] = [
     "corebox",
+    "corebox-macos",
     "corebox_*_amd64.deb",
+    "corebox_*_arm64.deb",
     "corebox.img.zst",
     "corebox.iso",
     "corebox.qcow2",
@@ -46,10 +53,14 @@ const SIGNED: [&str; 10] = [
     "corebox.vmdk",
     "corebox-gce.tar.gz",
     "corebox-pxe.initrd",
+    "kexec.tar",
     "vmlinuz",
 ];
 /// Its other files that are published.
 const UNSIGNED: [&str; 5] = ["cmdline", "components.tsv", "copyright.txt", ABOUT, "packages.lock"];
+
+/// List of the published files, for people with `sha256sum`.
+const SUMS: &str = "SHA256SUMS";
 
 /// Error for the directory of a feed.
 #[derive(Debug, thiserror::Error)]
@@ -109,47 +120,58 @@ fn failed(path: &Path) -> impl Fn(io::Error) -> FeedDirectoryError {
     move |source| FeedDirectoryError::Io { path: path.to_owned(), source }
 }
 
-/// Reads the feed in a directory, even an expired one. Returns `None` if there is none.
+/// Reads the feed of a board in a directory, even an expired one. Returns `None` if there is none.
 ///
 /// It is verified, since its next signature would vouch for all that somebody has added to it.
-pub fn read(folder: &Path, keys: &TrustedKeys) -> Result<Option<Feed>> {
-    let (path, mut bytes) = (folder.join(feed::NAME), Vec::new());
+pub fn read(folder: &Path, board: Board, keys: &TrustedKeys) -> Result<Option<Feed>> {
+    let (path, mut bytes) = (folder.join(board.file(feed::NAME)), Vec::new());
     match fs::File::open(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         file => file.and_then(|it| it.take(feed::BYTES_MAX as u64).read_to_end(&mut bytes)),
     }
     .map_err(failed(&path))?;
-    Feed::verify(&bytes, keys).map(Some).map_err(|source| FeedDirectoryError::Bad { path, source })
+    let feed = Feed::verify(&bytes, keys).and_then(|feed| feed.check_board(board).map(|()| feed));
+    feed.map(Some).map_err(|source| FeedDirectoryError::Bad { path, source })
+}
+
+/// Returns the boards that have a feed in a directory.
+pub fn boards_in(folder: &Path) -> Vec<Board> {
+    Board::ALL.into_iter().filter(|board| folder.join(board.file(feed::NAME)).exists()).collect()
+}
+
+/// Keeps other commands out of the directory of some feeds.
+pub fn lock(folder: &Path) -> Result<FileLock> {
+    let lock = fs::File::open(folder).and_then(FileLock::try_exclusive);
+    lock.map_err(failed(folder))?.ok_or(FeedDirectoryError::Busy)
 }
 
 /// Feed that is being changed. Nobody sees a change before [`Self::sign`].
 #[derive(Debug)]
 pub struct FeedDirectory<'a> {
     folder: &'a Path,
+    pub board: Board,
     key: &'a SigningKey,
     /// `true` if the images need not trust the key.
     takes_any_key: bool,
     pub feed: Feed,
     /// Names of the files that the feed had.
     before: BTreeSet<String>,
-    _lock: FileLock,
 }
 
 impl<'a> FeedDirectory<'a> {
-    /// Opens a directory, whose feed one of `keys` has signed. Without a feed it has no versions.
+    /// Opens the feed of a board, which one of `keys` has signed. A missing one has no versions. The caller has the
+    /// [`lock`].
     pub fn open(
-        folder: &'a Path,
+        (folder, board): (&'a Path, Board),
         key: &'a SigningKey,
         keys: &TrustedKeys,
         takes_any_key: bool,
     ) -> Result<Self> {
-        let lock = fs::File::open(folder).and_then(FileLock::try_exclusive);
-        let lock = lock.map_err(failed(folder))?.ok_or(FeedDirectoryError::Busy)?;
-        let feed = read(folder, keys)?;
-        let feed = feed.unwrap_or_else(|| Feed { board: BOARD.to_owned(), ..Feed::default() });
+        let empty = || Feed { board: board.coreos_name(), ..Feed::default() };
+        let feed = read(folder, board, keys)?.unwrap_or_else(empty);
         let before = feed.files().map(|file| file.url.clone()).collect();
 
-        let directory = Self { folder, key, takes_any_key, feed, before, _lock: lock };
+        let directory = Self { folder, board, key, takes_any_key, feed, before };
         let latest = directory.feed.offered().next();
         latest.map_or(Ok(()), |entry| directory.check_trust(&entry.version, &entry.keys))?;
         Ok(directory)
@@ -176,11 +198,11 @@ impl<'a> FeedDirectory<'a> {
         Ok(())
     }
 
-    /// Adds the build in a directory. Returns the older versions that get no patch.
+    /// Adds the build in a directory, which is for its board. Returns the older versions that get no patch.
     pub fn add(&mut self, build: &Path, level: i32, floor: Option<&str>) -> Result<Unpatched> {
         let build = Build::open(&Files, build)?;
         let About { version, packages_date, commit, keys, packages, .. } = &build.about;
-        let name = format!("corebox-{version}{PAYLOAD}");
+        let name = format!("{}{PAYLOAD}", stem(version, self.board));
         let floor = self.floor(floor)?;
         self.check_trust(version, keys)?;
         if !floor.is_empty() && !is_older(&floor, version) {
@@ -248,7 +270,8 @@ impl<'a> FeedDirectory<'a> {
         }
         self.feed.prune(keep.map_or(usize::MAX, NonZeroUsize::get));
         self.feed.renew(now);
-        for (name, text) in [(KEY, self.key.public_pem()), (feed::NAME, self.feed.sign(self.key))] {
+        let own = self.board.file(feed::NAME);
+        for (name, text) in [(KEY, self.key.public_pem()), (&own, self.feed.sign(self.key))] {
             durable_file::replace(&self.folder.join(name), text.as_bytes(), Attributes::default())?;
         }
 
@@ -275,7 +298,8 @@ impl<'a> FeedDirectory<'a> {
     fn check_unused(&self, own: &str) -> Result<()> {
         let files = fs::read_dir(self.folder).map_err(failed(self.folder))?.flatten();
         let mut names = files.map(|file| file.file_name().to_string_lossy().into_owned());
-        let other = names.find(|name| name.ends_with(PAYLOAD) && name != own);
+        let other =
+            names.find(|name| version_of_payload(name, self.board).is_some() && name != own);
         other.map_or(Ok(()), |name| Err(FeedDirectoryError::Lost(name)))
     }
 
@@ -298,17 +322,27 @@ impl<'a> FeedDirectory<'a> {
                 opened => opened.map_err(failed(&path))?,
             };
 
-            let name = with_version(pattern, version);
+            let name = published_name(pattern, version, self.board);
             let file = self.write(&name, |out| io::copy(&mut source, out).map(drop))?;
-            if let Some(digest) = file.digest().filter(|_| SIGNED.contains(&pattern)) {
-                let line = self.key.signature_file(&digest.0);
-                let signature =
-                    self.write(&format!("{name}.sig"), |out| out.write_all(line.as_bytes()))?;
-                files.insert(format!("{own}.sig"), signature);
+            if SIGNED.contains(&pattern) {
+                files.extend(self.signature(&file)?.map(|it| (format!("{own}.sig"), it)));
             }
             files.insert(own, file);
         }
+
+        let lines = files.values().map(|File { sha256, url, .. }| format!("{sha256}  {url}\n"));
+        let (name, text) = (published_name(SUMS, version, self.board), lines.collect::<String>());
+        let sums = self.write(&name, |out| out.write_all(text.as_bytes()))?;
+        files.extend(self.signature(&sums)?.map(|it| (format!("{SUMS}.sig"), it)));
+        files.insert(SUMS.to_owned(), sums);
         Ok(files)
+    }
+
+    /// Writes the signature of a file beside it.
+    fn signature(&self, file: &File) -> Result<Option<File>> {
+        let line = file.digest().map(|digest| self.key.signature_file(&digest.0));
+        let name = format!("{}.sig", file.url);
+        line.map(|line| self.write(&name, |out| out.write_all(line.as_bytes()))).transpose()
     }
 
     /// Writes a file, and describes what the disk then has.
@@ -341,13 +375,20 @@ fn components(about: &About) -> BTreeMap<String, String> {
     all
 }
 
-/// Returns the published name of a file: the version stands for its `*`, or before its ending.
-fn with_version(pattern: &str, version: &str) -> String {
+/// Returns the published name of a file: the version stands for its `*`, or with the board before its ending.
+fn published_name(pattern: &str, version: &str, board: Board) -> String {
     if pattern.contains('*') {
         return pattern.replace('*', version);
     }
     let (stem, ending) = pattern.split_at(pattern.find('.').unwrap_or(pattern.len()));
+    // It is the same program in each feed that has it.
+    let stem = if stem.ends_with("-macos") { stem.to_owned() } else { board.file(stem) };
     format!("{stem}-{version}{ending}")
+}
+
+/// Returns the version in the name of a payload for a board.
+pub fn version_of_payload(name: &str, board: Board) -> Option<&str> {
+    name.strip_circumfix(&stem("", board), PAYLOAD).filter(|version| is_version(version))
 }
 
 #[cfg(test)]
@@ -357,6 +398,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::omahad::publish::board_of;
     use crate::omahad::publish::tests::write_build;
     use crate::wire::payload::key::tests::pair;
 
@@ -374,11 +416,12 @@ mod tests {
 
         fn publish(&self, about: Value, floor: Option<&str>) -> Result<Feed> {
             write_build(self.build.path(), about);
-            let (key, keys) = pair(1);
-            let mut directory = FeedDirectory::open(self.folder.path(), &key, &keys, false)?;
+            let ((key, keys), board) = (pair(1), board_of(&Files, self.build.path())?);
+            let mut directory =
+                FeedDirectory::open((self.folder.path(), board), &key, &keys, false)?;
             assert!(directory.add(self.build.path(), 1, floor)?.is_empty());
             directory.sign(NonZeroUsize::new(3), Timestamp::from_secs(1000))?;
-            Ok(read(self.folder.path(), &keys)?.unwrap())
+            Ok(read(self.folder.path(), board, &keys)?.unwrap())
         }
 
         fn names(&self) -> BTreeSet<String> {
@@ -399,7 +442,7 @@ mod tests {
         }
 
         let kept: Vec<_> = feed.versions.iter().map(|it| (&*it.version, it.files.len())).collect();
-        assert_eq!(kept, [("1.0.5", 3), ("1.0.4", 3), ("1.0.3", 0), ("1.0.1", 0)]);
+        assert_eq!(kept, [("1.0.5", 5), ("1.0.4", 5), ("1.0.3", 0), ("1.0.1", 0)]);
         assert_eq!(feed.versions[0].files["corebox.img.zst"].url, "corebox-1.0.5.img.zst");
         assert_eq!(
             json!(feed.versions[0].changes),
@@ -444,15 +487,15 @@ mod tests {
             publisher.publish(about, floor).map(|feed| feed.versions[0].floor.clone())
         };
         let withdraw = |version| {
-            let mut directory = FeedDirectory::open(folder, &key, &keys, false)?;
+            let mut directory = FeedDirectory::open((folder, Board::Amd64), &key, &keys, false)?;
             directory.withdraw(version)?;
             directory.sign(None, Timestamp::from_secs(1000))
         };
         publish("1.0.0", None).unwrap();
         let backup = fs::read(folder.join(feed::NAME)).unwrap();
         let other = pair(2).0;
-        let [refused, forced] =
-            [false, true].map(|any| FeedDirectory::open(folder, &other, &keys, any).map(drop));
+        let [refused, forced] = [false, true]
+            .map(|any| FeedDirectory::open((folder, Board::Amd64), &other, &keys, any).map(drop));
         assert_matches!((refused, forced), (Err(FeedDirectoryError::Untrusted(_)), Ok(())));
 
         publish("2.0.0", Some("1.0.0")).unwrap();
@@ -465,5 +508,28 @@ mod tests {
         fs::write(folder.join(feed::NAME), backup).unwrap();
         let second = publisher.publish(json!({"version": "2.0.0"}), None);
         assert_matches!(second, Err(FeedDirectoryError::Publish(PublishError::Taken(_))));
+    }
+
+    #[test]
+    fn boards_share_a_directory_and_no_file() {
+        let publisher = Publisher::new();
+        let [plain, other] = ["amd64", "arm64"].map(|board| {
+            publisher.publish(json!({"version": "1.0.0", "board": board}), None).unwrap()
+        });
+        assert!(plain.files().all(|one| other.files().all(|it| it.url != one.url)));
+        assert_eq!(other.versions[0].payload.url, "corebox-arm64-1.0.0.update");
+
+        let folder = publisher.folder.path();
+        let sums = fs::read_to_string(folder.join("SHA256SUMS-arm64-1.0.0")).unwrap();
+        let line =
+            format!("{}  corebox-arm64-1.0.0.img.zst\n", hex::encode(Sha256::digest("image")));
+        assert!(sums.contains(&line), "{sums}");
+
+        fs::copy(folder.join("stable.json"), folder.join("stable-arm64.json")).unwrap();
+        let refused = read(folder, Board::Arm64, &pair(1).1);
+        assert_matches!(
+            refused,
+            Err(FeedDirectoryError::Bad { source: BadFeed::Board { .. }, .. })
+        );
     }
 }

@@ -13,6 +13,7 @@ use crate::wire::payload::key::SigningKey;
 use crate::wire::payload::manifest::{BadPayload, HEAD_BYTES, Head};
 use crate::wire::payload::pack::{Content, Packer, System};
 use crate::wire::payload::{CHUNK_BLOCKS, Image, Manifest, unpack};
+use base::board::Board;
 use base::clock::Clock;
 use base::disk::{Disk, Map};
 use base::exit::Hint;
@@ -60,11 +61,12 @@ impl Hint for PublishError {
 /// File with the [`About`] of a build.
 pub(super) const ABOUT: &str = "manifest.json";
 
-/// The parts of [`ABOUT`] that a publication needs. Builds of 0.2.0 have only the first three.
+/// The parts of [`ABOUT`] that a publication needs. Builds of 0.2.0 have only version, root hash and packages.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct About {
     pub(super) version: String,
+    pub(super) board: Board,
     root_hash: String,
     pub(super) packages: BTreeMap<String, String>,
     pub(super) packages_date: String,
@@ -122,8 +124,7 @@ impl<'a> Build<'a> {
     pub(super) fn open(disk: &'a dyn Disk, folder: &'a Path) -> Result<Self, PublishError> {
         let map = |name: &str| map(disk, folder.join(name));
         let malformed = |source: io::Error| PublishError::Read { path: folder.join(ABOUT), source };
-        let about: About =
-            serde_json::from_slice(&map(ABOUT)?).map_err(|error| malformed(error.into()))?;
+        let about = About::read(disk, folder)?;
         let root_hash = RootHash::parse(&about.root_hash);
         let root_hash = root_hash.ok_or_else(|| malformed(io::ErrorKind::InvalidData.into()))?;
 
@@ -154,7 +155,8 @@ impl<'a> Build<'a> {
     ) -> Result<(T, Unpatched), PublishError> {
         let new = self.images.system();
         let failed = |source| PublishError::Read { path: self.folder.to_owned(), source };
-        let mut packer = Packer::new(&self.about.version, &new, level).map_err(failed)?;
+        let mut packer =
+            Packer::new((&self.about.version, self.about.board), &new, level).map_err(failed)?;
 
         let mut without_patch = Vec::new();
         for base in older.take(PATCHES_MAX) {
@@ -164,6 +166,26 @@ impl<'a> Build<'a> {
             }
         }
         Ok((finish(packer), without_patch))
+    }
+}
+
+/// Returns the directories of the builds in a directory of `cargo xtask dist`. That for arm64 is below the other one.
+pub fn builds_in(folder: &Path) -> Vec<PathBuf> {
+    let mut all = Vec::from(Board::ALL.map(|board| folder.join(board.directory())));
+    all.retain(|folder| folder.join(ABOUT).exists());
+    // The error names the missing file.
+    if all.is_empty() { vec![folder.to_owned()] } else { all }
+}
+
+/// Returns the board of the build in a directory.
+pub fn board_of(disk: &dyn Disk, folder: &Path) -> Result<Board, PublishError> {
+    About::read(disk, folder).map(|about| about.board)
+}
+
+impl About {
+    fn read(disk: &dyn Disk, folder: &Path) -> Result<Self, PublishError> {
+        serde_json::from_slice(&map(disk, folder.join(ABOUT))?)
+            .map_err(|error| PublishError::Read { path: folder.join(ABOUT), source: error.into() })
     }
 }
 
@@ -177,11 +199,12 @@ pub fn publish(
     level: i32,
 ) -> Result<Published, PublishError> {
     let build = Build::open(disk, folder)?;
-    let version = &build.about.version;
-    let bases = store.packages()?.into_iter().map(|package| {
-        let path = store.packages_folder().join(package.file_name());
-        (package.version, path)
-    });
+    let (version, board) = (&build.about.version, build.about.board);
+    let bases =
+        store.packages()?.into_iter().filter(|package| package.board == board).map(|package| {
+            let path = store.packages_folder().join(package.file_name());
+            (package.version, path)
+        });
     let (same, older): (Vec<_>, Vec<_>) = bases.partition(|(other, _)| other == version);
     same.iter().try_for_each(|published| build.check_same(published))?;
 
@@ -193,7 +216,9 @@ pub fn publish(
             }
         }
         let published = clock.now().as_secs();
-        Ok::<_, PublishError>(store.add(version, published, |out| packer.finish(key, out))?)
+        Ok::<_, PublishError>(
+            store.add((version, board), published, |out| packer.finish(key, out))?,
+        )
     })?;
     Ok(Published { package: package?, without_patch })
 }

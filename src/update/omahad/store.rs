@@ -6,6 +6,7 @@
 //! packages/corebox-VERSION.json       its size and digests
 //! packages/docker-VERSION.raw         system extension, with its signature in a file that ends in `.sig`
 //! ```
+//! The files for arm64 are `corebox-arm64-VERSION.…`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -16,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use sha1::Digest as _;
 
 use crate::wire::omaha::digest::{Digest, Sha1, Sha256};
+use base::board::Board;
 use base::durable_file::{self, Attributes, PendingFile, WriteError};
 use base::exit::Hint;
 use hex::FromHex;
@@ -30,6 +32,8 @@ pub(super) const EXTENSIONS: &[&str] = &["docker"];
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Package {
     pub version: String,
+    #[serde(default, skip_serializing_if = "Board::is_default")]
+    pub board: Board,
     /// Size of the payload in bytes.
     pub size_bytes: u64,
     /// SHA-1 of the payload, in hexadecimal digits.
@@ -43,7 +47,7 @@ pub struct Package {
 impl Package {
     /// Returns the file name of the payload.
     pub fn file_name(&self) -> String {
-        format!("corebox-{}.update", self.version)
+        format!("{}.update", stem(&self.version, self.board))
     }
 
     /// Returns the SHA-1 of the payload.
@@ -55,6 +59,11 @@ impl Package {
     pub fn sha256(&self) -> Option<Sha256> {
         FromHex::from_hex(&self.sha256).ok().map(Digest)
     }
+}
+
+/// Returns the start of the names of a version's files.
+pub(super) fn stem(version: &str, board: Board) -> String {
+    format!("{}-{version}", board.file("corebox"))
 }
 
 /// Error of the directory.
@@ -100,7 +109,7 @@ impl Store {
         self.0.join("packages")
     }
 
-    /// Returns the published versions, the latest first.
+    /// Returns the published versions of all boards, the latest first.
     pub fn packages(&self) -> Result<Vec<Package>, StoreError> {
         let folder = self.packages_folder();
         let read = |source| StoreError::Read { path: folder.clone(), source };
@@ -155,10 +164,15 @@ impl Store {
         in_use: &BTreeSet<&str>,
     ) -> Result<Vec<String>, StoreError> {
         let packages = self.packages()?;
-        let offered = self.offered(&packages)?;
-        let old = packages.iter().skip(keep);
-        let unused = old.filter(|old| Some(*old) != offered && !in_use.contains(&*old.version));
-        unused.map(|package| self.remove(package).map(|()| package.version.clone())).collect()
+        let offered = self.offered(&packages)?.map(|package| &*package.version);
+        let mut old = versions(&packages);
+        old.drain(..keep.min(old.len()));
+        old.retain(|version| Some(*version) != offered && !in_use.contains(version));
+
+        for package in packages.iter().filter(|package| old.contains(&&*package.version)) {
+            self.remove(package)?;
+        }
+        Ok(old.into_iter().map(str::to_owned).collect())
     }
 
     /// Removes the description first, so that no server offers a version without its payload.
@@ -167,7 +181,7 @@ impl Store {
         let extensions = EXTENSIONS
             .iter()
             .flat_map(|name| ["raw", "raw.sig"].map(|ending| format!("{name}-{version}.{ending}")));
-        [format!("corebox-{version}.json"), package.file_name()]
+        [format!("{}.json", stem(version, package.board)), package.file_name()]
             .into_iter()
             .chain(extensions)
             .try_for_each(|name| {
@@ -196,18 +210,19 @@ impl Store {
     /// Adds a version, whose payload `write` writes. A version that exists is replaced.
     pub fn add(
         &self,
-        version: &str,
+        (version, board): (&str, Board),
         published: u64,
         write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> Result<Package, StoreError> {
         let folder = self.packages_folder();
-        let new = folder.join(format!(".corebox-{version}.new"));
+        let new = folder.join(format!(".{}.new", stem(version, board)));
         let failed = |source| StoreError::Write(WriteError { path: new.clone(), source });
         fs::create_dir_all(&folder).map_err(failed)?;
         let mut payload = Hashed::new(PendingFile::create(&new).map_err(failed)?);
         write(&mut payload).map_err(failed)?;
         let package = Package {
             version: version.to_owned(),
+            board,
             size_bytes: payload.size_bytes,
             sha1: hex::encode(payload.sha1.finalize()),
             sha256: hex::encode(payload.sha256.finalize()),
@@ -215,10 +230,16 @@ impl Store {
         };
         payload.pending.commit(&folder.join(package.file_name())).map_err(failed)?;
         let about = serde_json::to_vec_pretty(&package).map_err(|error| failed(error.into()))?;
-        let path = folder.join(format!("corebox-{version}.json"));
+        let path = folder.join(format!("{}.json", stem(version, board)));
         durable_file::replace(&path, &about, Attributes::default())?;
         Ok(package)
     }
+}
+
+/// Returns the version of each of some packages once, in their order.
+pub fn versions(packages: &[Package]) -> Vec<&str> {
+    let mut seen = BTreeSet::new();
+    packages.iter().map(|package| &*package.version).filter(|it| seen.insert(*it)).collect()
 }
 
 /// File whose digests are computed while it is written.
@@ -267,7 +288,7 @@ mod tests {
         assert_eq!(store.offered(&store.packages().unwrap()).unwrap(), None);
         assert_matches!(store.offer("1.0.0"), Err(StoreError::Unknown(_)));
         for (published, version) in (1..).zip(["1.0.0", "2.0.0", "1.0.0"]) {
-            store.add(version, published, |out| out.write_all(b"payload")).unwrap();
+            store.add((version, Board::Amd64), published, |out| out.write_all(b"payload")).unwrap();
         }
         store.offer("2.0.0").unwrap();
         let packages = store.packages().unwrap();
@@ -286,20 +307,23 @@ mod tests {
     fn old_versions_go_unless_they_are_offered_or_in_use() {
         let folder = tempfile::tempdir().unwrap();
         let store = Store::new(folder.path());
-        for major in 1..=5 {
-            store.add(&format!("{major}.0.0"), major, |out| out.write_all(b"payload")).unwrap();
+        for (major, board) in (1..=5).flat_map(|major| Board::ALL.map(|board| (major, board))) {
+            store
+                .add((&format!("{major}.0.0"), board), major, |out| out.write_all(b"payload"))
+                .unwrap();
         }
         store.add_signed("docker-1.0.0.raw", b"extension", "signature").unwrap();
         store.offer("2.0.0").unwrap();
         assert_eq!(store.remove_old(1, &["3.0.0"].into()).unwrap(), ["4.0.0", "1.0.0"]);
-        assert_eq!(fs::read_dir(store.packages_folder()).unwrap().count(), 3 * 2);
+        assert_eq!(fs::read_dir(store.packages_folder()).unwrap().count(), 3 * 2 * 2);
     }
 
     #[test]
     fn failed_publication_leaves_nothing() {
         let folder = tempfile::tempdir().unwrap();
         let store = Store::new(folder.path());
-        let failed = store.add("1.0.0", 1, |_| Err(io::Error::other("no"))).unwrap_err();
+        let failed =
+            store.add(("1.0.0", Board::Amd64), 1, |_| Err(io::Error::other("no"))).unwrap_err();
         assert_matches!(failed, StoreError::Write(_));
         assert_eq!(fs::read_dir(store.packages_folder()).unwrap().count(), 0);
     }

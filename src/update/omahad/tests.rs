@@ -15,6 +15,7 @@ use crate::omahad::serve::{self, Config, Context};
 use crate::wire::omaha::APP_ID;
 use crate::wire::omaha::request::{App, Event, EventResult, EventType, Request};
 use crate::wire::omaha::response::Response;
+use base::board::Board;
 use base::clock::{Timestamp, TokioClock};
 use base::disk::MemoryDisk;
 use base::host::MemoryHost;
@@ -53,8 +54,9 @@ impl Servers {
         let folder = tempfile::tempdir().unwrap();
         let store = Store::new(folder.path());
         for (published, version) in (1..).zip(["1.0.0", "1.0.1", "1.0.10", "2.0.0"]) {
-            store.add(version, published, |out| out.write_all(b"payload")).unwrap();
+            store.add((version, Board::Amd64), published, |out| out.write_all(b"payload")).unwrap();
         }
+        store.add(("1.0.1", Board::Arm64), 2, |out| out.write_all(b"other")).unwrap();
         store.offer("2.0.0").unwrap();
         let (net, stop, tasks) = (MemoryNet::default(), CancellationToken::new(), Tasks::default());
         Self { net, keys, clock, folder, stop, tasks }
@@ -355,4 +357,23 @@ async fn rules_of_a_folder_move_to_the_store() {
         .unwrap();
     Documents::Store(servers.keys.clone()).adopt(folder).await.unwrap();
     assert_eq!(servers.typed("rollback web").await.unwrap(), "web is empty\n");
+}
+
+#[tokio::test(start_paused = true)]
+async fn machine_gets_only_a_payload_of_its_board() {
+    let servers = Servers::start(1).await;
+    let answer = async |board: &str, wanted: &str| {
+        let (board, target_version) = (board.to_owned(), wanted.to_owned());
+        let app = App { board, target_version, ..machine("a", "1.0.0", "stable") };
+        let request = Request { apps: vec![app], ..Request::default() };
+        servers.call(1, "/v1/update/", Some(request.to_xml())).await.1
+    };
+
+    assert!(answer("amd64-usr", "1.0").await.contains("corebox-1.0.10.update"));
+    assert!(answer("arm64-usr", "1.0").await.contains("corebox-arm64-1.0.1.update"));
+    for board in ["arm64-usr", "riscv-usr"] {
+        let text = answer(board, "").await;
+        assert!(text.contains("error-internal") && !text.contains(".update"), "{text}");
+    }
+    servers.stop().await;
 }

@@ -3,6 +3,8 @@
 
 use std::fmt;
 
+use base::board::Board;
+
 /// Place of [`TriedKernel`] on the partition.
 pub const GRUB_RECORD: &str = "grub/grubenv";
 
@@ -119,22 +121,23 @@ impl KernelOptions {
 
     /// Returns one file for both boot loaders, so that they never disagree: an add-on for systemd's stub, which is
     /// an EFI program with only the section `.cmdline`, followed by an environment block for GRUB.
-    pub fn to_file(&self) -> Vec<u8> {
+    pub fn to_file(&self, board: Board) -> Vec<u8> {
         let number = |value: usize| u32::try_from(value).unwrap_or(u32::MAX).to_le_bytes();
         let (page, text) = (4096, self.to_string());
         // Offsets of the PE format, with the signature at 0x40 and 16 data directories.
-        let fields: [(usize, &[u8]); 18] = [
+        let fields: [(usize, &[u8]); 19] = [
             (0x00, b"MZ"),
             (0x3c, &number(0x40)),
             (0x40, b"PE\0\0"),
-            (0x44, &[0x64, 0x86, 1, 0]), // x86-64, one section
-            (0x54, &[240, 0, 0x22, 0]),  // size of the optional header; executable
-            (0x58, &[0x0b, 0x02]),       // PE32+
-            (0x78, &number(page)),       // alignment in memory
-            (0x7c, &number(TEXT_AT)),    // alignment in the file
-            (0x90, &number(2 * page)),   // size in memory
-            (0x94, &number(TEXT_AT)),    // size of the headers
-            (0x9c, &[10]),               // EFI application
+            (0x44, &board.uefi_machine().to_le_bytes()), // the stub ignores that of another CPU
+            (0x46, &[1, 0]),                             // one section
+            (0x54, &[240, 0, 0x22, 0]),                  // size of the optional header; executable
+            (0x58, &[0x0b, 0x02]),                       // PE32+
+            (0x78, &number(page)),                       // alignment in memory
+            (0x7c, &number(TEXT_AT)),                    // alignment in the file
+            (0x90, &number(2 * page)),                   // size in memory
+            (0x94, &number(TEXT_AT)),                    // size of the headers
+            (0x9c, &[10]),                               // EFI application
             (0xc4, &[16]),
             (0x148, b".cmdline"),
             (0x150, &number(text.len() + 1)),
@@ -190,7 +193,8 @@ mod tests {
     #[test]
     fn file_has_the_options_for_both_loaders() {
         for text in ["", "console=ttyS1 cloud-config-url=http://a/?b=$c&d", &"a".repeat(1023)] {
-            let file = options(text).to_file();
+            let file = options(text).to_file(Board::Arm64);
+            assert_eq!(Board::of_program(&file), Some(Board::Arm64));
             assert_eq!(KernelOptions::from_file(&file), Some(options(text)));
             let program = PeFile64::parse(&*file).unwrap();
             let section = program.section_by_name(".cmdline").unwrap();

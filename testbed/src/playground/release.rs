@@ -5,6 +5,7 @@ use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
+use base::board::Board;
 use base::cli::output::Output;
 use base::image::RootHash;
 use update::installer::partition_table;
@@ -19,7 +20,9 @@ const SECTOR_BYTES: u64 = 512;
 
 /// Returns a directory with the checked program of a release, its disk image and its `/usr`.
 pub async fn unpack(release: &str, key: Option<&Path>) -> Result<PathBuf, LabError> {
-    let opened = Release::open((release, key), &[PROGRAM, IMAGE], &mut Output::of_process()).await;
+    let opened =
+        Release::open((release, key), (Board::OWN, &[PROGRAM, IMAGE]), &mut Output::of_process())
+            .await;
     let release = opened.map_err(|error| LabError::Missing(chain(&error)))?;
     let hash = RootHash::from_cmdline(&release.options);
     let hash =

@@ -67,7 +67,9 @@ fn soak_page_fits_a_phone_and_the_dark() {
     let folder = Path::new(ROOT).join("target/omahad-page");
     fs::remove_dir_all(&folder).ok();
     for version in ["1.9.0", "1.10.0"] {
-        Store::new(&folder).add(version, 0, |out| out.write_all(b"payload")).unwrap();
+        Store::new(&folder)
+            .add((version, base::board::Board::default()), 0, |out| out.write_all(b"payload"))
+            .unwrap();
     }
     let omahad = |line: &str| {
         Program::new(testbed::binary())

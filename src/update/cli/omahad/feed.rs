@@ -8,12 +8,14 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 
 use super::{Failure, read_key, warn_of_patches};
-use crate::omahad::feed::FeedDirectory;
+use crate::omahad::feed::{FeedDirectory, FeedDirectoryError, boards_in, lock};
+use crate::omahad::publish::{board_of, builds_in};
 use crate::wire::age;
 use crate::wire::feed::is_feed;
 use crate::wire::payload::key::{SigningKey, TrustedKeys};
 use base::cli::output::Output;
 use base::clock::{Clock as _, SystemClock};
+use base::disk::Files;
 use base::durable_file::WriteError;
 
 /// Number of versions that a feed keeps.
@@ -86,7 +88,7 @@ fn signers(key: &SigningKey, former: Option<&Path>) -> Result<TrustedKeys, Failu
 }
 
 impl PublishFlags {
-    /// Adds a build to the feed, if one is named.
+    /// Adds the builds in a directory to the feeds of their boards, if one is named.
     pub(super) fn publish(
         &self,
         (build, level): (&Path, i32),
@@ -101,11 +103,28 @@ impl PublishFlags {
                 .and_then(|()| std::fs::set_permissions(folder, Permissions::from_mode(0o755)));
             created.map_err(|source| WriteError { path: folder.clone(), source })?;
         }
-        let mut directory = FeedDirectory::open(folder, key, &signers, self.any_key)?;
+        let (_lock, builds) = (lock(folder)?, builds_in(build));
+        let open = |build: &PathBuf| -> Result<_, Failure> {
+            Ok(FeedDirectory::open(
+                (folder, board_of(&Files, build)?),
+                key,
+                &signers,
+                self.any_key,
+            )?)
+        };
+        let mut feeds = builds.iter().map(open).collect::<Result<Vec<_>, _>>()?;
+        let is_known = |floor: &str| feeds.iter().any(|it| has_version(it, floor));
+        let known_floor = self.floor.as_deref().filter(|floor| is_known(floor));
 
-        output.complain(format_args!("packing `{}`; this takes a while", build.display()));
-        warn_of_patches(directory.add(build, level, self.floor.as_deref())?, output);
-        sign(&mut directory, keep.or(Some(KEPT)), output)
+        // No board gets the version unless all can.
+        for (build, directory) in builds.iter().zip(&mut feeds) {
+            // A board that came after the floor has no machine below it.
+            let came_later = known_floor.is_some_and(|floor| !has_version(directory, floor));
+            let floor = self.floor.as_deref().filter(|_| !came_later);
+            output.complain(format_args!("packing `{}`; this takes a while", build.display()));
+            warn_of_patches(directory.add(build, level, floor)?, output);
+        }
+        feeds.iter_mut().try_for_each(|directory| sign(directory, keep.or(Some(KEPT)), output))
     }
 }
 
@@ -113,17 +132,43 @@ impl Renew {
     pub(super) fn run(&self, output: &mut Output) -> Result<(), Failure> {
         let key = read_key(&self.key)?;
         let signers = signers(&key, self.former_key.as_deref())?;
-        let mut directory = FeedDirectory::open(&self.folder, &key, &signers, self.any_key)?;
+        let _lock = lock(&self.folder)?;
+        let open = |board| FeedDirectory::open((&self.folder, board), &key, &signers, self.any_key);
+        let mut feeds =
+            boards_in(&self.folder).into_iter().map(open).collect::<Result<Vec<_>, _>>()?;
+        if feeds.is_empty() {
+            return Err(FeedDirectoryError::Missing(self.folder.clone()).into());
+        }
 
         if let Some((version, date)) = &self.current {
-            let known = &mut directory.offered(version)?.packages_date;
-            *known = date.max(known).clone();
+            // A withdrawal may have reached only one of them.
+            let offered: Vec<_> =
+                feeds.iter_mut().filter_map(|it| it.offered(version).ok()).collect();
+            (!offered.is_empty()).ok_or_else(|| FeedDirectoryError::Unknown(version.clone()))?;
+            for entry in offered {
+                entry.packages_date = date.max(&entry.packages_date).clone();
+            }
         }
         if let Some(version) = &self.withdraw {
-            directory.withdraw(version)?;
+            with_version(&mut feeds, version)?
+                .into_iter()
+                .try_for_each(|it| it.withdraw(version))?;
         }
-        sign(&mut directory, None, output)
+        feeds.iter_mut().try_for_each(|directory| sign(directory, None, output))
     }
+}
+
+fn has_version(directory: &FeedDirectory<'_>, version: &str) -> bool {
+    directory.feed.versions.iter().any(|entry| entry.version == version)
+}
+
+/// Returns the feeds that have a version. A board may have come later.
+fn with_version<'a, 'b>(
+    feeds: &'a mut [FeedDirectory<'b>],
+    version: &str,
+) -> Result<Vec<&'a mut FeedDirectory<'b>>, FeedDirectoryError> {
+    let found: Vec<_> = feeds.iter_mut().filter(|it| has_version(it, version)).collect();
+    if found.is_empty() { Err(FeedDirectoryError::Unknown(version.to_owned())) } else { Ok(found) }
 }
 
 fn sign(
@@ -137,8 +182,13 @@ fn sign(
 
     let feed = &directory.feed;
     let latest = feed.offered().next().map_or("no version", |entry| &entry.version);
+    let whose = if directory.board.is_default() {
+        String::new()
+    } else {
+        format!(" for {}", directory.board)
+    };
     output.line(format_args!(
-        "the feed offers {latest}, and expires on {}",
+        "the feed{whose} offers {latest}, and expires on {}",
         age::date_of(feed.expires)
     ));
     Ok(())

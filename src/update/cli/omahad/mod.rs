@@ -5,6 +5,7 @@ mod place;
 mod progress;
 pub(crate) mod rules;
 
+use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,8 +20,10 @@ use crate::omahad::feed::FeedDirectoryError;
 use crate::omahad::known::Known;
 use crate::omahad::publish::{self, PublishError, Unpatched};
 use crate::omahad::serve::{self, Config, Context};
+use crate::omahad::store::{Package, versions};
 use crate::omahad::{Store, StoreError};
 use crate::wire::payload::key::{BadKey, SigningKey};
+use base::board::Board;
 use base::cli::applet::Applet;
 use base::cli::output::Output;
 use base::cli::{daemon, environment, runtime};
@@ -321,16 +324,7 @@ fn act(store: &Store, place: &Place<'_>, verb: Verb, output: &mut Output) -> Res
             let key = read_key(&key)?;
             feed.publish((&image, level), &key, keep, output)?;
             let offers = !no_offer && !has_channels(place, output)?;
-            output.complain(format_args!("packing `{}`; this takes a while", image.display()));
-            let publish::Published { package, without_patch } =
-                publish::publish(store, &Files, &SystemClock, &image, &key, level)?;
-            warn_of_patches(without_patch, output);
-            if offers {
-                store.offer(&package.version)?;
-            }
-            let offered = if offers { "published and offered" } else { "published" };
-            let mebibytes = package.size_bytes >> 20;
-            output.line(format_args!("{} {offered}, {mebibytes} MiB", package.version));
+            publish_all(store, (&image, level), &key, offers, output)?;
             keep.map_or(Ok(()), |keep| remove_old(store, place, keep, output))?;
         }
         Verb::Offer { version } => {
@@ -347,9 +341,11 @@ fn act(store: &Store, place: &Place<'_>, verb: Verb, output: &mut Output) -> Res
             if packages.is_empty() {
                 output.complain(format_args!("`{}` has no versions", store.folder().display()));
             }
-            for package in &packages {
-                let mark = if offered == Some(package) { " (offered)" } else { "" };
-                output.line(format_args!("{}{mark}", package.version));
+            for version in versions(&packages) {
+                let is_offered = offered.is_some_and(|it| it.version == version);
+                let mark = if is_offered { " (offered)" } else { "" };
+                let own = packages.iter().filter(|it| it.version == version);
+                output.line(format_args!("{version}{}{mark}", boards_of(own)));
             }
         }
         Verb::Sign { file, key } => {
@@ -368,6 +364,42 @@ fn act(store: &Store, place: &Place<'_>, verb: Verb, output: &mut Output) -> Res
         }
     }
     Ok(())
+}
+
+/// Publishes the builds in a directory, and then offers their version.
+fn publish_all(
+    store: &Store,
+    (folder, level): (&Path, i32),
+    key: &SigningKey,
+    offers: bool,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let mut packages = Vec::new();
+    for build in publish::builds_in(folder) {
+        output.complain(format_args!("packing `{}`; this takes a while", build.display()));
+        let published = publish::publish(store, &Files, &SystemClock, &build, key, level)?;
+        warn_of_patches(published.without_patch, output);
+        packages.push(published.package);
+    }
+
+    for package in &packages {
+        if offers {
+            store.offer(&package.version)?;
+        }
+        let offered = if offers { "published and offered" } else { "published" };
+        let (board, mebibytes) = (boards_of([package]), package.size_bytes >> 20);
+        output.line(format_args!("{}{board} {offered}, {mebibytes} MiB", package.version));
+    }
+    Ok(())
+}
+
+/// Returns the words that name the boards of some packages; none for amd64 alone.
+fn boards_of<'a>(packages: impl IntoIterator<Item = &'a Package>) -> String {
+    let boards: BTreeSet<_> = packages.into_iter().map(|package| package.board).collect();
+    if boards.iter().all(Board::is_default) {
+        return String::new();
+    }
+    format!(" for {}", boards.iter().map(|it| it.name()).collect::<Vec<_>>().join(" and "))
 }
 
 fn warn_of_patches(without_patch: Unpatched, output: &mut Output) {

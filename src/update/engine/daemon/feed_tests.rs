@@ -3,12 +3,13 @@
 use super::tests::Machine;
 use super::*;
 use crate::engine::config::OF_CLUSTER;
-use crate::engine::install::tests::{keys, payload, systems};
+use crate::engine::install::tests::{keys, payload, payload_for, systems};
 use crate::engine::status::PAUSED;
 use crate::engine::{orders, state};
 use crate::wire::feed::tests::{entry, feed_of};
 use crate::wire::feed::{Entry, Feed};
 use crate::wire::payload::key::tests::pair;
+use base::board::Board;
 use rpc::wire::report::{PackageChange, UpdatePhase};
 
 const DAY: u64 = 86_400;
@@ -148,4 +149,33 @@ async fn start_does_not_repeat_a_version_that_has_failed() {
     machine.runs(&systems().0);
     let failure = start(&machine, 2, false).await.failure;
     assert_eq!(failure, "2.0.0 was tried on this machine and left again");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn arm64_machine_takes_only_its_own_feed_and_payload() {
+    let (mut machine, mut feed) = begin();
+    let release = b"COREOS_RELEASE_VERSION=1.0.0\nCOREOS_RELEASE_BOARD=arm64-usr";
+    machine.host.write("/usr/share/coreos/release", release);
+    machine.host.write("/etc/coreos/update.conf", b"COREOS_RELEASE_BOARD=amd64-usr");
+    let offer = |machine: &mut Machine, feed: &Feed| {
+        machine.server.files.insert("/stable-arm64.json".to_owned(), feed.sign(&keys().0).into());
+    };
+    let refused = async |machine: &Machine, words: &str| {
+        let failure = machine.update(Order::default()).await.0.failure;
+        assert!(failure.contains(words), "{words}: {failure}");
+        assert_eq!(machine.other(), None);
+    };
+
+    serve(&mut machine, feed.sign(&keys().0));
+    refused(&machine, "stable-arm64.json` answered with status 404").await;
+    offer(&mut machine, &feed);
+    refused(&machine, "for the board `amd64-usr`").await;
+    feed.board = Board::Arm64.coreos_name();
+    offer(&mut machine, &feed);
+    refused(&machine, "the update is for amd64, and this machine is arm64").await;
+
+    machine.server.payload = payload_for(Board::Arm64, &systems().1, &[]);
+    feed.versions[0].payload.bytes = machine.server.payload.len() as u64;
+    offer(&mut machine, &feed);
+    assert_eq!(start(&machine, 1, false).await.operation, Operation::UpdatedNeedReboot);
 }

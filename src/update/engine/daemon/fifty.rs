@@ -310,7 +310,12 @@ async fn simulate(seed: u64) {
         running: Mutex::default(),
     });
     for system in &world.systems {
-        world.store.add(system.version, 0, |out| out.write_all(&payload(system, &[]))).unwrap();
+        world
+            .store
+            .add((system.version, base::board::Board::Amd64), 0, |out| {
+                out.write_all(&payload(system, &[]))
+            })
+            .unwrap();
     }
     world.lock(0).set_max(3).await.unwrap();
     world.command("promote beta 1.0.0").await;

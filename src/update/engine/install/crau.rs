@@ -11,6 +11,7 @@ use crate::wire::crau::{Content, PayloadError, Reader, Target};
 use crate::wire::hash_tree::{SALT, TreeBuilder};
 use crate::wire::omaha::offer::Offer;
 use crate::wire::payload::key::TrustedKeys;
+use base::board::Board;
 use base::sha256::Sha256;
 
 /// Beginning of such a payload.
@@ -19,18 +20,23 @@ pub(super) const MAGIC: &[u8] = b"CrAU";
 /// Size of one read, in bytes.
 const READ_BYTES: u64 = 1 << 20;
 
-/// Reads a payload up to its signature, and verifies that.
+/// Reads a payload up to its signature, and verifies that. Returns the board of its kernel image.
 pub(super) fn verify(
     source: &mut dyn Source,
     keys: &TrustedKeys,
     offer: Option<&Offer>,
-) -> Result<(), InstallError> {
+) -> Result<Board, InstallError> {
     let (mut reader, size_bytes) = open(source, keys, offer)?;
+    let mut board = None;
     read_all(source, size_bytes, |_, mut data| {
-        while reader.feed(&mut data)?.is_some() {}
+        while let Some(write) = reader.feed(&mut data)? {
+            if write.target == Target::Kernel && write.offset_bytes == 0 {
+                board = Board::of_program(&write.data);
+            }
+        }
         Ok(())
     })?;
-    reader.finish()?.kernel.map(drop).ok_or(InstallError::NoKernel)
+    reader.finish()?.kernel.and(board).ok_or(InstallError::NoKernel)
 }
 
 /// Writes a payload into a slot.

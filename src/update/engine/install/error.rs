@@ -76,7 +76,9 @@ impl InstallError {
     pub const fn code(&self) -> u32 {
         match self {
             Self::Payload(BadPayload::Magic) => 21,
-            Self::Payload(BadPayload::ManifestSize(_) | BadPayload::Manifest(_)) => 23,
+            Self::Payload(
+                BadPayload::ManifestSize(_) | BadPayload::Manifest(_) | BadPayload::Board { .. },
+            ) => 23,
             Self::Payload(BadPayload::Signature) => 18,
             Self::Crau(error) => error.code(),
             Self::Transfer(error) => error.code(),

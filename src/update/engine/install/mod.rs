@@ -26,6 +26,7 @@ use crate::wire::omaha::offer::Offer;
 use crate::wire::payload::key::TrustedKeys;
 use crate::wire::payload::manifest::{HEAD_BYTES, Head};
 use crate::wire::payload::{BadPayload, Manifest};
+use base::board::Board;
 use base::image::RootHash;
 use error::disk_error;
 use image::{ImageInstall, Stored};
@@ -48,18 +49,20 @@ pub struct Written {
     pub kernel_sha256: [u8; 32],
 }
 
-/// Verifies the signature of a payload, and writes nothing. Returns its manifest. A CoreOS payload has none, and
+/// Verifies the signature and the board of a payload, and writes nothing. Returns its manifest. A CoreOS payload has none, and
 /// is read to its end.
 pub fn verify(
     source: &mut dyn Source,
     keys: &TrustedKeys,
     offer: Option<&Offer>,
+    own: Board,
 ) -> Result<Option<Manifest>, InstallError> {
     let manifest = manifest(source, keys, offer)?;
-    if manifest.is_none() {
-        crau::verify(source, keys, offer)?;
-    }
-    Ok(manifest)
+    let found = match &manifest {
+        Some(manifest) => manifest.board,
+        None => crau::verify(source, keys, offer)?,
+    };
+    if found == own { Ok(manifest) } else { Err(BadPayload::Board { found, own }.into()) }
 }
 
 /// Writes a payload into a slot. `offer` is the announcement of the update server, if there is one.

@@ -52,8 +52,12 @@ pub(in crate::engine) fn keys() -> (SigningKey, TrustedKeys) {
 }
 
 pub(in crate::engine) fn payload(new: &System, older: &[&System]) -> Vec<u8> {
+    payload_for(Board::Amd64, new, older)
+}
+
+pub(in crate::engine) fn payload_for(board: Board, new: &System, older: &[&System]) -> Vec<u8> {
     let content = contents(new);
-    let mut packer = Packer::new(new.version, &content, 3).unwrap();
+    let mut packer = Packer::new((new.version, board), &content, 3).unwrap();
     for old in older {
         packer.add_patch(&contents(old)).unwrap();
     }

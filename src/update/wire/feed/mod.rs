@@ -21,14 +21,12 @@ use crate::wire::kernel_name::is_version;
 use crate::wire::omaha::digest::Sha256;
 use crate::wire::payload::key::{SigningKey, TrustedKeys};
 use crate::wire::rollout::is_older;
+use base::board::Board;
 use base::clock::Timestamp;
 use rpc::wire::report::PackageChange;
 
-/// File name of a feed.
+/// File name of the feed for amd64. [`Board::file`] gives the others.
 pub const NAME: &str = "stable.json";
-
-/// Board of all images.
-pub const BOARD: &str = "amd64-usr";
 
 /// Longest feed, in bytes. A usual one has 20 KiB.
 pub const BYTES_MAX: usize = 1 << 20;
@@ -132,6 +130,13 @@ pub fn base_of(url: &str) -> &str {
     url.rfind('/').map_or("", |slash| &url[..=slash])
 }
 
+/// Returns the URL of a board's feed. It is beside that of amd64, so one setting serves all machines.
+pub fn url_for(url: &str, board: Board) -> String {
+    let (base, name) = url.split_at(base_of(url).len());
+    let is_own = name.contains(&format!("-{board}."));
+    if is_own { url.to_owned() } else { format!("{base}{}", board.file(name)) }
+}
+
 /// Returns the signed text. It does not depend on white space or on the order of keys.
 fn signed_text(feed: &Value) -> String {
     let mut sorted = feed.clone();
@@ -177,10 +182,8 @@ impl Feed {
     }
 
     /// Refuses a feed that is not the current one for a board. `seen` is the highest serial so far.
-    pub fn check(&self, board: &str, seen: u64, now: Timestamp) -> Result<(), BadFeed> {
-        if self.board != board {
-            return Err(BadFeed::Board { found: self.board.clone(), wanted: board.to_owned() });
-        }
+    pub fn check(&self, board: Board, seen: u64, now: Timestamp) -> Result<(), BadFeed> {
+        self.check_board(board)?;
         if self.serial < seen {
             return Err(BadFeed::Replayed { found: self.serial, seen });
         }
@@ -191,6 +194,11 @@ impl Feed {
             return Err(BadFeed::Expired(age::date_of(self.expires)));
         }
         Ok(())
+    }
+
+    pub fn check_board(&self, board: Board) -> Result<(), BadFeed> {
+        let (found, wanted) = (self.board.clone(), board.coreos_name());
+        if found == wanted { Ok(()) } else { Err(BadFeed::Board { found, wanted }) }
     }
 
     /// Returns the serial that later feeds must reach. One from a clock that ran ahead must not lock them out.

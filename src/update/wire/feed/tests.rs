@@ -19,7 +19,7 @@ pub(crate) fn entry(version: &str, bytes: usize) -> Entry {
 
 /// Returns a feed of this Unix time.
 pub(crate) fn feed_of(versions: Vec<Entry>, now: u64) -> Feed {
-    let mut feed = Feed { board: BOARD.to_owned(), versions, ..Feed::default() };
+    let mut feed = Feed { board: Board::Amd64.coreos_name(), versions, ..Feed::default() };
     feed.renew(Timestamp::from_secs(now));
     feed
 }
@@ -81,7 +81,7 @@ fn signed_nonsense_is_refused() {
 #[test]
 fn feed_is_current_for_thirty_days() {
     let mut feed = listed("1");
-    let at = |now| feed.check(BOARD, NOW, Timestamp::from_secs(now));
+    let at = |now| feed.check(Board::Amd64, NOW, Timestamp::from_secs(now));
     assert_eq!([at(NOW - DAY), at(NOW + 30 * DAY)], [Ok(()), Ok(())]);
     assert_eq!(at(NOW - DAY - 1), Err(BadFeed::Early("2027-01-15".to_owned())));
     assert_eq!(at(NOW + 30 * DAY + 1), Err(BadFeed::Expired("2027-02-14".to_owned())));

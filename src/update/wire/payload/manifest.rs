@@ -5,11 +5,15 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::wire::hash_tree::BLOCK;
 use crate::wire::payload::key::{SIGNATURE_BYTES, SigningKey, TrustedKeys};
 use crate::wire::payload::{CHUNK_BLOCKS, REFERENCE_BLOCKS_MAX, SEGMENT_BLOCKS_MAX};
+use base::board::Board;
 use base::image::RootHash;
 use hex::FromHex as _;
 
 /// Beginning of a payload, with the version of its format.
 const MAGIC: &[u8; 8] = b"CoreBox1";
+/// That of a payload for another board than amd64, which readers of the first format would install. Its signature
+/// covers it, so nobody can turn it into the first.
+const MAGIC_WITH_BOARD: &[u8; 8] = b"CoreBox2";
 
 /// Size of the head in bytes: the magic, the length of the manifest, its signature.
 pub const HEAD_BYTES: usize = MAGIC.len() + size_of::<u32>() + SIGNATURE_BYTES;
@@ -32,6 +36,8 @@ pub enum BadPayload {
     Signature,
     #[error("cannot read the update manifest: {0}")]
     Manifest(String),
+    #[error("the update is for {found}, and this machine is {own}")]
+    Board { found: Board, own: Board },
 }
 
 /// Content of a payload.
@@ -39,6 +45,8 @@ pub enum BadPayload {
 pub struct Manifest {
     /// Version of the system.
     pub version: String,
+    #[serde(default, skip_serializing_if = "Board::is_default")]
+    pub board: Board,
     /// File system of `/usr`.
     pub usr: Image,
     pub kernel: Image,
@@ -122,29 +130,38 @@ impl From<Segment> for [u32; 4] {
 pub struct Head {
     /// Size of the manifest, which follows the head.
     pub manifest_bytes: usize,
+    magic: [u8; 8],
     signature: [u8; SIGNATURE_BYTES],
 }
 
 impl Head {
     /// Parses the first [`HEAD_BYTES`] of a payload.
     pub fn parse(bytes: &[u8; HEAD_BYTES]) -> Result<Self, BadPayload> {
-        let rest = bytes.strip_prefix(MAGIC).ok_or(BadPayload::Magic)?;
+        let parts = bytes.split_first_chunk();
+        let known = parts.filter(|(magic, _)| [MAGIC, MAGIC_WITH_BOARD].contains(magic));
+        let (&magic, rest) = known.ok_or(BadPayload::Magic)?;
         let (length, signature) = rest.split_first_chunk().ok_or(BadPayload::Magic)?;
         let length = u32::from_le_bytes(*length);
         let signature = signature.try_into().map_err(|_| BadPayload::Magic)?;
         match usize::try_from(length) {
-            Ok(manifest_bytes @ ..=MANIFEST_BYTES_MAX) => Ok(Self { manifest_bytes, signature }),
+            Ok(manifest_bytes @ ..=MANIFEST_BYTES_MAX) => {
+                Ok(Self { manifest_bytes, magic, signature })
+            }
             _ => Err(BadPayload::ManifestSize(length)),
         }
     }
 
     /// Verifies and parses the manifest.
     pub fn manifest(&self, bytes: &[u8], keys: &TrustedKeys) -> Result<Manifest, BadPayload> {
-        if !keys.verify(bytes, &self.signature) {
+        if !keys.verify(&signed_text(self.magic, bytes), &self.signature) {
             return Err(BadPayload::Signature);
         }
         Manifest::unverified(bytes)
     }
+}
+
+fn signed_text(magic: [u8; 8], manifest: &[u8]) -> Vec<u8> {
+    if magic == *MAGIC { manifest.to_vec() } else { [&magic, manifest].concat() }
 }
 
 impl Manifest {
@@ -160,8 +177,9 @@ impl Manifest {
     pub fn sign(&self, key: &SigningKey) -> serde_json::Result<Vec<u8>> {
         let manifest = serde_json::to_vec(self)?;
         let length = u32::try_from(manifest.len()).unwrap_or(u32::MAX);
-        let signature = key.sign(&manifest);
-        Ok([&MAGIC[..], &length.to_le_bytes(), &signature, &manifest].concat())
+        let magic = if self.board.is_default() { MAGIC } else { MAGIC_WITH_BOARD };
+        let signature = key.sign(&signed_text(*magic, &manifest));
+        Ok([&magic[..], &length.to_le_bytes(), &signature, &manifest].concat())
     }
 
     /// Refuses values that no payload has, so that they cannot waste memory.
@@ -224,6 +242,7 @@ mod tests {
         let patch = Patch { from: root_hash, at: 5000, usr: vec![segment], kernel: Vec::new() };
         Manifest {
             version: "0.2.0-dev.7".to_owned(),
+            board: Board::Amd64,
             usr: image.clone(),
             kernel: image,
             kernel_sha256: [8; 32],
@@ -277,5 +296,18 @@ mod tests {
         check(&|manifest| manifest.usr.bytes += 1, "the size of an image");
         check(&|manifest| manifest.kernel.chunks = vec![u32::MAX], "the size of an image");
         check(&|manifest| manifest.patches[0].usr[0].blocks = 5000, "the size of a patch");
+    }
+
+    #[test]
+    fn only_a_payload_for_amd64_has_the_first_format() {
+        let (key, keys) = pair(1);
+        let plain = example().sign(&key).unwrap();
+        assert!(plain.starts_with(b"CoreBox1") && !plain.windows(5).any(|it| it == b"board"));
+
+        let mut other = Manifest { board: Board::Arm64, ..example() }.sign(&key).unwrap();
+        assert!(other.starts_with(b"CoreBox2"));
+        assert_eq!(read(&other, &keys).unwrap().board, Board::Arm64);
+        other[7] = b'1';
+        assert_eq!(read(&other, &keys), Err(BadPayload::Signature));
     }
 }

@@ -12,6 +12,7 @@ use crate::wire::payload::key::SigningKey;
 use crate::wire::payload::{
     CHUNK_BLOCKS, Image, Manifest, Patch, REFERENCE_BLOCKS_MAX, SEGMENT_BLOCKS_MAX, Segment,
 };
+use base::board::Board;
 use base::sha256::Sha256;
 
 /// Images of a system.
@@ -42,7 +43,11 @@ pub struct Packer<'a> {
 
 impl<'a> Packer<'a> {
     /// Begins a payload. A higher `level` of zstd takes longer and makes it smaller.
-    pub fn new(version: &str, new: &'a System<'a>, level: i32) -> io::Result<Self> {
+    pub fn new(
+        (version, board): (&str, Board),
+        new: &'a System<'a>,
+        level: i32,
+    ) -> io::Result<Self> {
         let image = |content: &Content<'_>| Image {
             bytes: content.data.len() as u64,
             root_hash: content.tree.root(),
@@ -52,6 +57,7 @@ impl<'a> Packer<'a> {
         };
         let manifest = Manifest {
             version: version.to_owned(),
+            board,
             usr: image(&new.usr),
             kernel: image(&new.kernel),
             kernel_sha256: Sha256::digest(new.kernel.data),
