@@ -7,6 +7,8 @@ use crate::install::server::Server;
 use crate::store::Store;
 use base::net::tls::Secret;
 use base::url::Url;
+use fleet_api::client::boards;
+use fleet_api::wire::RegistryPaths;
 use provision::wire::trust::Membership;
 use rpc::wire::trust::{Call, MemberKeys, TOKENS, Token, TokenRecord, fingerprint};
 
@@ -19,6 +21,12 @@ pub(super) async fn check(
     let new = servers.iter().filter(|server| server.is_to_be_erased());
     let (members, workers): (Vec<_>, Vec<_>) = new.partition(|server| server.entry().is_some());
 
+    if let Some((server, store)) =
+        members.iter().chain(&workers).find(|it| !it.board().is_default()).zip(store)
+        && let Some(obstacle) = boards::obstacle(&store.keys, &RegistryPaths::default()).await?
+    {
+        return Err(refused(&server.name, format!("it is {}, and {obstacle}", server.board())));
+    }
     if !workers.is_empty() {
         check_token(folder, store, workers.len()).await?;
     }

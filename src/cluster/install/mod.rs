@@ -23,7 +23,8 @@ mod survey;
 mod switch;
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use futures_util::future::join_all;
@@ -32,14 +33,15 @@ use crate::admin::owner::Owner;
 use crate::error::{CommandError, Result, invalid};
 use crate::install::error::InstallError;
 use crate::install::plan::{Cluster, Host};
-use crate::install::server::Server;
+use crate::install::server::{Server, Stage};
 use crate::install::steps::Steps;
 use crate::store::Store;
+use base::board::Board;
 use base::cli::consent::Consent;
 use base::cli::output::Output;
 use base::exit::chain;
 use rpc::wire::trust::{ClusterIdentity, IDENTITY};
-use update::installer::release::{IMAGE, INITRD, KERNEL, PROGRAM, Release};
+use update::installer::release::{IMAGE, INITRD, KERNEL, KEXEC, PROGRAM, Release};
 use update::wire::boot_files::KernelOptions;
 
 /// Wishes of the owner.
@@ -85,22 +87,17 @@ impl Owner<'_> {
             return invalid("`--member` is for one server at a time");
         }
         let cluster = Cluster::read(&self.folder, request).await?;
-        let names: &[_] =
-            if request.skips_kexec { &[PROGRAM, IMAGE] } else { &[PROGRAM, KERNEL, INITRD] };
-        let release =
-            Release::open((&request.release, request.key.as_deref()), names, self.output).await?;
 
         // One after the other, since `ssh` may ask for a password.
         let mut servers = Vec::new();
         for typed in &request.servers {
             self.output.complain(format_args!("{typed}: looking at it"));
-            servers.push(
-                Box::pin(Server::find(typed, request, (&cluster, &release), &self.folder)).await?,
-            );
+            servers.push(Box::pin(Server::find(typed, request, &cluster, &self.folder)).await?);
         }
         check_together(&servers)?;
         let running = Box::pin(self.running_store(&cluster, &servers)).await;
         Box::pin(admission::check(&self.folder, running.as_ref(), &servers)).await?;
+        let releases = Box::pin(self.releases_for(&servers, request)).await?;
 
         for server in &servers {
             self.output.line(server.description());
@@ -120,7 +117,7 @@ impl Owner<'_> {
         let steps = Steps {
             request,
             cluster: &cluster,
-            release: &release,
+            releases: &releases,
             folder: &self.folder,
             servers: &servers,
             is_running: running.is_some(),
@@ -129,6 +126,30 @@ impl Owner<'_> {
         let installed = Box::pin(steps.run()).await;
         let reached = self.reach_members(&servers).await;
         installed.and(reached)
+    }
+
+    /// Returns the files for the board of each server that still runs its old system.
+    async fn releases_for(
+        &mut self,
+        servers: &[Server],
+        request: &Request,
+    ) -> Result<BTreeMap<Board, Release>> {
+        let mut releases = BTreeMap::new();
+        for server in servers.iter().filter(|server| matches!(server.stage, Stage::Old(_))) {
+            let board = server.board();
+            if let Entry::Vacant(entry) = releases.entry(board) {
+                let names: &[_] = match board {
+                    _ if request.skips_kexec => &[PROGRAM, IMAGE],
+                    Board::Amd64 => &[PROGRAM, KERNEL, INITRD],
+                    // Debian's kernels for arm64 lack `kexec_file_load`.
+                    Board::Arm64 => &[PROGRAM, KERNEL, INITRD, KEXEC],
+                };
+                let source = (&*request.release, request.key.as_deref());
+                entry.insert(Release::open(source, (board, names), self.output).await?);
+            }
+            server.check_room(&releases[&board])?;
+        }
+        Ok(releases)
     }
 
     /// Returns the store, if members that are not among the servers have a quorum.

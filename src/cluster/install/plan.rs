@@ -13,6 +13,7 @@ use crate::error::{CommandError, Result, invalid};
 use crate::install::disks::{self, DiskMark};
 use crate::install::survey::{Refusal, Survey};
 use crate::install::{Request, network};
+use base::board::Board;
 use base::cli::context::{Members, member_url};
 use base::interfaces::is_public;
 use base::net::{Net as _, TokioNet};
@@ -258,10 +259,10 @@ fn kernel_options(survey: &Survey, own: &KernelOptions) -> std::result::Result<S
         .options()
         .filter(|option| option.starts_with("console=") || *option == NO_SERIAL_PORTS)
         .collect();
-    if !consoles
-        .iter()
-        .any(|option| option.starts_with("console=ttyS") || *option == NO_SERIAL_PORTS)
-    {
+    let is_of_port =
+        |option: &&str| option.starts_with("console=ttyS") || *option == NO_SERIAL_PORTS;
+    // The image for arm64 names no console, and takes that of the firmware.
+    if survey.board() == Board::Amd64 && !consoles.iter().any(is_of_port) {
         consoles.push(NO_SERIAL_PORTS);
     }
     let options = KernelOptions::parse(&consoles.join(" ")).and_then(|consoles| consoles.with(own));
@@ -326,5 +327,6 @@ mod tests {
             "console=tty0 console=ttyS0,9600 a=1"
         );
         assert_eq!(options("options=ro quiet"), "8250.nr_uarts=0 a=1");
+        assert_eq!(options("options=ro quiet\narch=aarch64"), "a=1");
     }
 }

@@ -14,6 +14,7 @@ use crate::install::login::{Failure, Login};
 use crate::install::plan::{Cluster, Host, Plan};
 use crate::install::survey::{self, Survey, UNPROVED};
 use crate::install::{Request, refused};
+use base::board::Board;
 use base::cli::context::CLIENT_PORT;
 use base::host::{Host as _, Linux, Program};
 use base::interfaces::is_public;
@@ -57,6 +58,7 @@ pub(super) struct Server {
     pub(super) record: Record,
     /// Login to the new system.
     pub(super) login: Login,
+    survey: Survey,
 }
 
 impl Server {
@@ -64,7 +66,7 @@ impl Server {
     pub(super) async fn find(
         typed: &str,
         request: &Request,
-        (cluster, release): (&Cluster, &Release),
+        cluster: &Cluster,
         folder: &Folder,
     ) -> Result<Self> {
         let name = typed.to_owned();
@@ -92,14 +94,14 @@ impl Server {
             Some(record) if survey.fact("writing") == "active" => {
                 let (stage, login) =
                     (Stage::Writing(login), Login::pinned(typed, &record.host_key)?);
-                return Ok(Self { name, boot, stage, record, login });
+                return Ok(Self { name, boot, stage, record, login, survey });
             }
             Some(record) if is_in_memory => {
-                return Ok(Self { name, boot, stage: Stage::InMemory, record, login });
+                return Ok(Self { name, boot, stage: Stage::InMemory, record, login, survey });
             }
             record if is_configured => {
                 let record = record.filter(|_| is_pinned).unwrap_or_default();
-                return Ok(Self { name, boot, stage: Stage::Installed, record, login });
+                return Ok(Self { name, boot, stage: Stage::Installed, record, login, survey });
             }
             _ if survey.fact("writing") == "active" => {
                 return Err(refused(typed, "another command is installing it"));
@@ -107,12 +109,7 @@ impl Server {
             Some(_) | None => {}
         }
 
-        let (staged_bytes, initrd) =
-            (release.parts.values().map(|part| part.bytes).sum(), release.parts.get(INITRD));
-        survey
-            .check_machine()
-            .and(survey.check_room(staged_bytes, initrd.map(|part| part.bytes)))
-            .map_err(refuse)?;
+        survey.check_machine().map_err(refuse)?;
         let reached =
             Host::resolve(&login.hostname().await.map_err(|why| refuse(why.to_string()))?).await;
         let mut plan = Plan::of(&survey, reached, cluster, request).map_err(refuse)?;
@@ -130,7 +127,18 @@ impl Server {
                  load one with `ssh-add`, or name it as `IdentityFile`",
             ));
         }
-        Ok(Self { name, boot, stage, record: Record { host_key, plan }, login })
+        Ok(Self { name, boot, stage, record: Record { host_key, plan }, login, survey })
+    }
+
+    pub(super) fn board(&self) -> Board {
+        self.survey.board()
+    }
+
+    /// Refuses a server without room for the files of a release.
+    pub(super) fn check_room(&self, Release { parts, .. }: &Release) -> Result<()> {
+        let staged_bytes = parts.values().map(|part| part.bytes).sum();
+        let checked = self.survey.check_room(staged_bytes, parts.get(INITRD).map(|it| it.bytes));
+        checked.map_err(|why| refused(&self.name, why))
     }
 
     /// Returns `true` if its disks are still to be erased.

@@ -18,6 +18,7 @@ use crate::install::server::{POLL_INTERVAL, Server, Stage};
 use crate::install::survey::{self, Survey, UNPROVED};
 use crate::install::switch::{self, Setback, Wait};
 use crate::install::{Request, disks, first_failure};
+use base::board::Board;
 use base::cli::environment;
 use base::cli::output::Output;
 use base::image::cpio::Archive;
@@ -49,7 +50,8 @@ const ALONE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct Steps<'a> {
     pub(super) request: &'a Request,
     pub(super) cluster: &'a Cluster,
-    pub(super) release: &'a Release,
+    /// Files for the servers that run their old systems.
+    pub(super) releases: &'a BTreeMap<Board, Release>,
     pub(super) folder: &'a Folder,
     pub(super) servers: &'a [Server],
     /// `true` if the cluster runs without these servers.
@@ -99,7 +101,8 @@ impl Steps<'_> {
     async fn stage(&self, server: &Server) -> Result<()> {
         let Stage::Old(old) = &server.stage else { return Ok(()) };
         let (files, failed) = (&server.record.plan.files, |why| no_switch(server, &why));
-        for (name, part) in &self.release.parts {
+        let parts = &self.releases[&server.board()].parts;
+        for (name, part) in parts {
             self.say(server, format_args!("copying {name}, {} MiB", part.bytes >> 20));
             put(old, &format!("{STAGE}/{name}"), part).await.map_err(failed)?;
         }
@@ -116,11 +119,7 @@ impl Steps<'_> {
         }
 
         // The kernel takes a further archive only at a multiple of four bytes.
-        let padding = vec![
-            0;
-            usize::try_from(self.release.parts[INITRD].bytes.wrapping_neg() % 4)
-                .unwrap_or(0)
-        ];
+        let padding = vec![0; usize::try_from(parts[INITRD].bytes.wrapping_neg() % 4).unwrap_or(0)];
         let archive = [padding, oem_archive(files)].concat();
         put_bytes(old, &format!("{STAGE}/oem.cpio"), &archive).await.map_err(failed)
     }
@@ -136,7 +135,8 @@ impl Steps<'_> {
         self.say(server, "starting the new system in memory");
         let options = format!(
             "{} {} panic=10 {UNPROVED}",
-            self.release.options, server.record.plan.kernel_options
+            self.releases[&server.board()].options,
+            server.record.plan.kernel_options
         );
         // The connection may break after the script has done its work.
         let switched = old.run(SWITCH, &[STAGE, &options]).await;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::de::DeserializeOwned;
 
 use crate::agent::handover::Description;
+use base::board::Board;
 use rpc::wire::report::sentence;
 
 pub(super) const SCRIPT: &str = include_str!("scripts/survey.sh");
@@ -79,11 +80,18 @@ impl Survey {
         self.fact(name).parse::<u64>().unwrap_or(0).saturating_mul(1024)
     }
 
-    /// Refuses a server on which the image cannot run.
+    /// Returns the board of a server that has passed [`Self::check_machine`].
+    pub(super) fn board(&self) -> Board {
+        self.fact("arch").parse().unwrap_or_default()
+    }
+
+    /// Refuses a server on which no image can run.
     pub(super) fn check_machine(&self) -> Result<(), Refusal> {
         let (arch, container) = (sentence(self.fact("arch")), sentence(self.fact("container")));
-        Err(if arch != "x86_64" {
-            format!("its CPU is {arch}, and the image is for x86-64")
+        Err(if arch.parse::<Board>().is_err() {
+            format!("its CPU is {arch}, and there are images for x86-64 and arm64")
+        } else if self.board() == Board::Arm64 && self.fact("uefi").is_empty() {
+            "it has not booted by UEFI, which the image for arm64 needs".to_owned()
         } else if !["", "none"].contains(&&*container) {
             format!("it is a container ({container}), which has no kernel of its own")
         } else if self.fact("xen") == "PV" {
@@ -155,7 +163,8 @@ pub(super) mod tests {
 
         assert_eq!(check("free-memory=600000"), Ok(()));
         for (facts, why) in [
-            ("arch=aarch64", "x86-64"),
+            ("arch=riscv64", "its CPU is riscv64"),
+            ("arch=aarch64\nuefi=", "UEFI"),
             ("container=lxc", "a container"),
             ("xen=PV", "Xen"),
             ("secure-boot=1", "Secure Boot"),

@@ -120,3 +120,28 @@ fn only_a_survey_runs_without_consent() {
     }
     assert_eq!(operator.run("sort -u calls").unwrap(), "old survey\n");
 }
+
+#[test]
+fn server_gets_the_release_of_its_board() {
+    let (_home, operator) = owner("0 never");
+    let becomes = |cpu: &str| {
+        format!("sed -i 's/^arch=.*/arch={cpu}/; s/^uefi=.*/uefi=yes/' survey; {INSTALL} --yes")
+    };
+    let for_amd64 = r"printf '\177ELF%14s>\0' > release/corebox; cd release; touch kexec.tar; rm SHA256SUMS
+        sha256sum * > SHA256SUMS; cd";
+    operator.run(for_amd64).unwrap();
+
+    for (cpu, words) in
+        [("riscv64", "its CPU is riscv64"), ("aarch64", "`cargo xtask dist --boards arm64`")]
+    {
+        let why = operator.refused(&becomes(cpu)).unwrap();
+        assert!(why.contains(words), "{why}");
+    }
+    assert_eq!(operator.run("sort -u calls").unwrap(), "old survey\n");
+
+    let for_arm64 = r"mkdir arm64; cd arm64; cp ../release/[cvk]* .; printf '\177ELF%14s\267\0' > corebox
+        sha256sum * > SHA256SUMS; cd; mv arm64 release";
+    operator
+        .run(&format!("{for_arm64}; {}; grep put.*/kexec.tar calls", becomes("aarch64")))
+        .unwrap();
+}

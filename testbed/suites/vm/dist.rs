@@ -83,11 +83,16 @@ until curl -sfo /dev/null 127.0.0.1/stable.json; do kill -0 $server; done
 says() { "${@:2}" 2>&1 | tee /dev/stderr | grep "$1"; }
 feed='http://127.0.0.1/stable.json --key' key=feed/update-key.pub.pem
 install="coreos-install --yes --for-another-machine -d $disk -b $feed"
-over_ssh="corebox machine install root@127.0.0.1 --plan --release $feed"
-ssh-keygen -qt ed25519 -N '' -f id; corebox cluster new shop --members 192.0.2.1 --ssh-key id.pub
+over_ssh="corebox machine install root@server --plan --release $feed"
+echo 'case " $* " in *" -G "*) echo hostname 127.0.0.1; echo identityfile ~/id ;; *) cat ~/survey ;; esac' | sed '1i#!/bin/sh' > bin/ssh
+chmod +x bin/ssh; ssh-keygen -qt ed25519 -N '' -f id; corebox cluster new shop --members 127.0.0.1 --ssh-key id.pub
 for command in "$install" "$over_ssh"; do says 'not signed with a trusted key' $command other.pub; done
 says 'has no image of 9.9.9' $install $key -V 9.9.9
-says 'looking at it' $over_ssh $key
+says ERASES $over_ssh $key
+says 'could not boot an image for arm64' ${install/--for-another-machine} $key -B arm64-usr
+says 'stable-arm64.json` answered with status 404' $install $key -B arm64-usr
+says 'the image is for amd64, not for arm64' ${install/ -b*} -B arm64-usr -f feed/*.img.zst --key $key
+(cd feed; sha256sum --check --quiet SHA256SUMS-*[0-9])
 
 # Other files than the feed names. With a larger window in its header, the image still unpacks.
 mkdir good; cp feed/{vmlinuz-*,*.img.zst} good
@@ -117,6 +122,7 @@ fn files_hold_the_same_system_and_are_signed() {
 #[test]
 fn files_are_installed_from_a_feed() {
     let home = tempfile::tempdir().unwrap();
+    std::fs::write(home.path().join("survey"), include_str!("../../inputs/survey.txt")).unwrap();
     let (dist, key) = (target("image/dist"), update_key());
     let script = format!("DIST='{}' KEY='{}'{FEED}", dist.display(), key.display());
     let script = format!("unshare --net bash -euxc {}", base::shell::quoted(&script));

@@ -9,11 +9,13 @@ case $keys in *cert-authority*) exit ;; esac
 case $(option identityfile) in *%* | *\$*) exit ;; esac
 [ -z "$(option pkcs11provider; option identityagent)" ] || exit 0
 
-home=$(getent passwd "$(id -u)" | cut -d : -f 6)
+# ssh takes the home directory from the user's record, and not from `HOME`. So does a shell for `~NAME`.
+home=$(bash -c 'eval "echo ~$(printf %q "$0")"' "$(id -un)")
 offered=$(
     [ "$(option identitiesonly)" = yes ] || ssh-add -l
     option identityfile | while IFS= read -r file; do
-        case $file in \~/*) file=$home${file#?} ;; esac
+        # The shell of macOS needs the first parenthesis here.
+        case $file in (\~/*) file=$home${file#?} ;; esac
         [ ! -e "$file" ] || ssh-keygen -l -f "$file" || echo unknown
         [ ! -e "$file.pub" ] || ssh-keygen -l -f "$file.pub"
     done

@@ -11,7 +11,13 @@ cd "$1"
 chmod 700 corebox
 cat oem.cpio >> corebox-pxe.initrd
 status=0
-./corebox machine load-kernel vmlinuz corebox-pxe.initrd "$2" || status=$?
+if [ -e kexec.tar ]; then
+    # It brings its libraries, and takes the older system call.
+    { tar -xf kexec.tar && ./ld-linux-* --library-path . ./kexec -c -l vmlinuz --initrd=corebox-pxe.initrd --command-line="$2"; } ||
+        status=$?
+else
+    ./corebox machine load-kernel vmlinuz corebox-pxe.initrd "$2" || status=$?
+fi
 cd /
 rm -r "$1"
 [ $status = 0 ] || exit $status
