@@ -1,35 +1,21 @@
-//! `corebox backups`: the program of `corebox-backup.service`, and the way to a bucket without a cluster.
+//! `corebox backups`: the way to a bucket without a cluster.
 
 use std::path::Path;
-use std::sync::Arc;
-use std::time::Duration;
 
 use clap::{Arg, ArgMatches, Command};
 use serde::Serialize;
 
-use crate::destinations::Members;
 use crate::error::{Result, refused};
-use crate::images::{registry, upkeep};
-use crate::leader;
-use crate::leader::Leader;
-use crate::machine;
 use crate::place::{self, foreign, keys};
-use crate::store::{Store, tls_file};
 use base::cli::output::{Format, Listing, Output};
-use base::cli::{BINARY, daemon, environment, runtime};
-use base::clock::{SystemClock, Timestamp};
+use base::cli::{BINARY, environment, runtime};
+use base::clock::Timestamp;
 use base::exit::{Exit, report};
-use base::host::{Host as _, Linux};
 use base::shell::quoted;
-use base::tasks::Tasks;
 use fleet_api::wire::backups::{Point, Source, size};
 use rpc::wire::report::sentence;
-use stacks::cluster::local_fleet;
 
 pub const NAME: &str = "backups";
-
-/// Interval between two looks for the certificates, which a worker gets only when it has joined.
-const START_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Backup in a listing of a bucket.
 #[derive(Serialize)]
@@ -78,7 +64,12 @@ pub fn command() -> Command {
 }
 
 pub fn run(matches: &ArgMatches, output: &mut Output) -> Exit {
-    let Some(("locate", matches)) = matches.subcommand() else { return serve() };
+    let Some(("locate", matches)) = matches.subcommand() else {
+        return cfg_select! {
+            target_os = "linux" => crate::agent::serve(),
+            _ => base::cli::needs_linux("corebox backups agent", output),
+        };
+    };
     on_bucket(matches, output, async |source, output| {
         locate(source, text(matches, "stack").unwrap_or_default(), output).await
     })
@@ -152,42 +143,4 @@ impl Found {
         let time = Timestamp::from_secs(point.time).rfc3339();
         vec![cluster.clone(), stack.clone(), time, size(point.bytes()), missing]
     }
-}
-
-fn serve() -> Exit {
-    daemon::start_logging("info");
-    daemon::run_on(2, async |stop| {
-        let tasks = Tasks::default();
-        let ended = stop.run_until_cancelled(Box::pin(work(&tasks))).await;
-        tasks.drain(base::limits::STOP_GRACE).await.ok();
-
-        let Some(Err(error)) = ended else { return Exit::Ok };
-        daemon::log_failure(NAME, &error);
-        Exit::Failure
-    })
-}
-
-async fn work(tasks: &Tasks) -> Result<!> {
-    let id = Linux::default().machine_id();
-    let id = id.or_else(|error| refused(format!("cannot read the machine id: {error}")))?;
-    let store = loop {
-        match Store::local() {
-            Ok(store) => break store,
-            Err(error) => tracing::debug!(%error, "waiting for the certificates"),
-        }
-        tokio::time::sleep(START_INTERVAL).await;
-    };
-
-    if Path::new(&tls_file(keys::MEMBER_KEYS)).exists() {
-        let keeper = place::server::start(store.clone(), id.clone(), tasks).await?;
-        tasks.spawn_until_stopped("images", upkeep::run(keeper, local_fleet(), id.clone()));
-        let (destinations, clock) = (Arc::new(Members(store.clone())), Arc::new(SystemClock));
-        let leader = Leader::new(id.clone(), store.clone(), local_fleet(), destinations, clock);
-        tasks.spawn_until_stopped("leader", leader::contend(Arc::new(leader)));
-    }
-    // Backups go on if a program of the owner has that port.
-    if let Err(error) = registry::start(store.clone(), tasks).await {
-        tracing::error!(why = error.sentence(), "images of the cluster cannot be pulled here");
-    }
-    machine::obey(id, store, tasks).await
 }

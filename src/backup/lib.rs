@@ -17,12 +17,15 @@
 //!
 //! **Not here:** the commands (`fleetctl`), their keys (`fleet_api`), and the backups of the store (`etcdctl`).
 
+#[cfg(target_os = "linux")]
+mod agent;
 pub mod cli;
 mod destinations;
 mod error;
 mod identity;
 mod images;
 mod leader;
+#[cfg(target_os = "linux")]
 mod machine;
 mod manifest;
 mod order;
@@ -33,3 +36,7 @@ mod store;
 
 /// Directory of the daemon's sockets and of the lists of frozen cgroups.
 const RUN: &str = "/run/corebox-backup";
+/// Start of the names that imports and restores leave in a mount point.
+const OWN_PREFIX: &str = ".corebox-";
+/// Pattern of the attributes with which fleet marks the live copy. No other copy may have them.
+const MARKS: &str = "trusted.corebox.*";

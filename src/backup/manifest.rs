@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use base::board::Board;
 use fleet_api::wire::backups::{Point, Policy};
 use fleet_api::wire::image::Pin;
 use fleet_api::wire::{UnitOption, built};
@@ -28,9 +29,11 @@ pub(crate) struct Manifest {
 }
 
 /// One snapshot of restic, from one machine.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Part {
     pub(crate) machine: String,
+    #[serde(default, skip_serializing_if = "Board::is_default")]
+    pub(crate) arch: Board,
     /// Hash of the snapshot's content. Unlike its id, that is the same in each copy.
     pub(crate) tree: String,
     pub(crate) data: BTreeMap<String, Saved>,

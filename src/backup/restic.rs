@@ -9,9 +9,10 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 use serde_json::Value;
 
+use crate::MARKS;
+use crate::OWN_PREFIX;
 use crate::error::{BackupError, Result, refused};
 use crate::identity;
-use crate::machine::{MARKS, OWN_PREFIX};
 use crate::place::failures::RUN_PREFIX;
 use crate::place::remote::{Remote, Repository};
 use crate::program::{Program, message};

@@ -6,5 +6,6 @@
 //!
 //! **Not here:** the formats and the client (`fleet_api`), Compose files (`stacks`), and the commands (`fleetctl`).
 
+#[cfg(target_os = "linux")]
 pub mod cli;
 pub mod daemon;

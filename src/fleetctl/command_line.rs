@@ -105,6 +105,8 @@ pub(crate) enum Operation {
     Env(String, env::Verb),
     DeployStack(Box<StackDeploy>),
     DestroyStack(Box<Request>),
+    /// Print the boards for the builds of a stack.
+    BuildBoards(String),
     Data(data::Verb),
     Backups(backups::Verb),
     /// Run a command in the container of an instance.

@@ -43,6 +43,7 @@ impl Session {
             Operation::Env(stack, verb) => Box::pin(self.on_env(&stack, verb)).await,
             Operation::DeployStack(deploy) => Box::pin(self.deploy_stack(*deploy)).await,
             Operation::DestroyStack(request) => self.destroy_stack(&request).await,
+            Operation::BuildBoards(stack) => self.show_build_boards(&stack).await,
             Operation::Data(verb) => self.on_data(verb).await,
             Operation::Exec { name, words, tty } => self.exec(&name, &words, tty).await,
             Operation::OnSubject(subject, verb) => Box::pin(self.on_subject(subject, verb)).await,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::boards;
 use crate::cluster::Cluster;
 use crate::error::{MissingData, Result, StackError};
 use crate::gather::Facts;
@@ -33,12 +34,19 @@ impl Facts {
             report.warn(Warning::NoData(missing));
         }
 
-        let trial =
-            Trial { goes_back: self.returns_to.is_some(), ..state.trial(stack, self.prunes) };
+        let (goes_back, variants) = (self.returns_to.is_some(), self.images.variants(stack));
+        let trial = Trial { goes_back, variants, ..state.trial(stack, self.prunes) };
         match cluster.fleet.check(&trial).await {
             Err(FleetError::Refused { code: 409, message }) => Err(StackError::Trial(message)),
             checked => checked.map_err(StackError::fleet("Error deploying")),
         }?;
+
+        for service in self.changed() {
+            if let Some(board) = boards::only_machine(&self.images.boards(service), &state.machines)
+            {
+                report.warn(Warning::OneMachine { key: &service.key, board });
+            }
+        }
 
         let before: Vec<_> = state.members.iter().map(|member| &member.file).collect();
         let after = state.files_after(stack, self.prunes);
@@ -61,7 +69,8 @@ impl Facts {
                     continue;
                 }
                 let words = ["port", images.name(service), mapping];
-                let job = Preflight::new(service, state.place(service), &words);
+                let job = Preflight::new(service, state.place(service), &words)
+                    .only_on(&images.boards(service));
 
                 let mut outcomes =
                     cluster.run(&[Preflight { publishes: Some(ports), ..job }]).await?;

@@ -111,7 +111,7 @@ impl<F: Files> Sources<F> {
 
 impl Cluster {
     /// Reads what the cluster has of a stack.
-    pub(crate) async fn state(&self, stack: &str) -> Result<ClusterState> {
+    pub async fn state(&self, stack: &str) -> Result<ClusterState> {
         let data = self.data().await?.into_iter().map(|data| (data.name.clone(), data)).collect();
         let machines = by_id(self.machines().await?);
         Ok(ClusterState {

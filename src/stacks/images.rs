@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::boards;
 use crate::cluster::Cluster;
 use crate::compose::{self, Image, Stack};
 use crate::error::{Result, StackError};
@@ -14,7 +15,9 @@ use crate::gather::Facts;
 use crate::preflight::{Answer, Failure, Place, Preflight};
 use crate::progress::{Progress, Report, Warning};
 use crate::state::ClusterState;
+use base::board::Board;
 use base::docker::image_name::repository_of;
+use fleet_api::wire::boards::{Variants, allowed_by};
 use fleet_api::wire::image::{self, Pin, PinRequest};
 use fleet_api::wire::service::SECTION;
 use fleet_api::wire::{UnitName, built};
@@ -66,6 +69,7 @@ pub(crate) fn pin_of(answer: &Answer, name: &str, known: Option<&Pin>) -> Option
             .to_owned(),
         volumes: volumes.into_iter().flat_map(BTreeMap::into_keys).filter(is_path).collect(),
         has_check: answer.values.get("check").is_some_and(|kind| kind.starts_with("CMD")),
+        variants: boards::variants_in(answer),
         ..Pin::default()
     })
 }
@@ -121,6 +125,47 @@ impl Images {
     pub(crate) fn name<'a>(&'a self, service: &'a compose::Service) -> &'a str {
         let reference = self.new.get(&service.key).map(|pin| &*pin.reference);
         reference.filter(|reference| !reference.is_empty()).unwrap_or(&service.image)
+    }
+
+    /// Returns the boards on which a service can run with its new image.
+    pub(crate) fn boards(&self, service: &compose::Service) -> BTreeSet<Board> {
+        let variants = self.new.get(&service.key).map(|pin| &pin.variants);
+        let mut allowed = allowed_by(&service.file);
+        allowed.retain(|board| variants.is_none_or(|it| it.has(*board) == Some(true)));
+        allowed
+    }
+
+    /// Returns the boards of the new images, by the names of their units.
+    pub(crate) fn variants(&self, stack: &Stack) -> BTreeMap<String, Variants> {
+        let of = |it: &compose::Service| {
+            Some((it.unit.to_string(), self.new.get(&it.key)?.variants.clone()))
+        };
+        stack.services.iter().filter_map(of).collect()
+    }
+
+    /// Tries the new images on the boards on which they are untried.
+    pub(crate) async fn try_boards(
+        &mut self,
+        cluster: &Cluster,
+        (stack, state): (&Stack, &ClusterState),
+        report: &mut impl Report,
+    ) -> Result<()> {
+        let service = |key: &str| stack.services.iter().find(|service| service.key == key);
+        let images: Vec<_> =
+            self.new.iter_mut().filter_map(|(key, pin)| Some((service(key)?, pin))).collect();
+        cluster.try_boards(images, &state.machines, report).await?;
+
+        for service in &stack.services {
+            let Some((old, new)) = self.old.get(&service.key).zip(self.new.get(&service.key))
+            else {
+                continue;
+            };
+            let had = &old.variants.boards() & &allowed_by(&service.file);
+            for board in had.into_iter().filter(|board| new.variants.has(*board).is_none()) {
+                report.warn(Warning::Dropped { key: &service.key, board });
+            }
+        }
+        Ok(())
     }
 
     /// Returns the images for a translation.
@@ -226,7 +271,7 @@ pub(crate) async fn find(
             record(cluster, unit, &request).await?;
         }
     }
-    let outcomes = cluster.run(&jobs).await?;
+    let outcomes = cluster.run_on_any_board(&jobs, &state.machines).await?;
     for ((job, outcome), services) in jobs.iter().zip(outcomes).zip(wanted.values()) {
         let answer = match outcome {
             Err(_) if is_local(job.service) => continue,
@@ -234,13 +279,20 @@ pub(crate) async fn find(
         };
         for service in services {
             let known = images.deployed(service, stack, state);
-            let pin = pin_of(&answer, &service.image, known.as_ref());
+            let mut pin = pin_of(&answer, &service.image, known.as_ref());
+            if let Some((pin, known)) =
+                pin.as_mut().zip(known).filter(|(pin, known)| pin.reference == known.reference)
+            {
+                pin.variants.extend(&known.variants);
+            }
             images.new.extend(pin.map(|pin| (service.key.clone(), pin_for(service, pin))));
         }
         let name = images.name(job.service).to_owned();
         let places = [Place::Any, Place::Machine(answer.machine)];
         images.brought.extend(places.map(|place| (name.clone(), place)));
     }
+
+    images.try_boards(cluster, (stack, state), report).await?;
     Ok(images)
 }
 
@@ -282,7 +334,8 @@ pub(crate) async fn pull(cluster: &Cluster, facts: &Facts, report: &mut impl Rep
     for service in facts.changed().filter(|service| !is_local(service)) {
         let (name, place) = (images.name(service), state.place(service));
         if brought.insert((name.to_owned(), place.clone())) {
-            jobs.push(Preflight::new(service, place, &["get", name, "missing"]));
+            let job = Preflight::new(service, place, &["get", name, "missing"]);
+            jobs.push(job.only_on(&images.boards(service)));
         }
     }
     announce(&jobs, report);
@@ -307,7 +360,9 @@ async fn is_on_a_machine(
 ) -> Result<bool> {
     let words = ["get", &job.words[1], "never"];
     let asked = state.machines.keys().take(ASKED_MAX);
-    let jobs = asked.map(|id| Preflight::new(job.service, Place::Machine(id.clone()), &words));
+    let jobs = asked.map(|id| {
+        Preflight::new(job.service, Place::Machine(id.clone()), &words).only_on(&job.boards)
+    });
     Ok(cluster.run(&jobs.collect::<Vec<_>>()).await?.iter().any(std::result::Result::is_ok))
 }
 
@@ -354,11 +409,10 @@ pub(crate) async fn supply_spares(
 
         let free = state.machines_without(service);
         if !free.is_empty() && !free.contains(&*pin.spare) {
-            jobs.push(Preflight::new(
-                service,
-                Place::Spare,
-                &["get", images.name(service), "missing"],
-            ));
+            let words = ["get", images.name(service), "missing"];
+            jobs.push(
+                Preflight::new(service, Place::Spare, &words).only_on(&pin.variants.boards()),
+            );
         }
     }
 

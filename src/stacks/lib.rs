@@ -15,6 +15,7 @@
 //! **Not here:** questions, printing and `docker build` (`fleetctl`), and the rollout of each service (`fleet`).
 
 pub mod apply;
+pub mod boards;
 pub mod changes;
 mod checks;
 pub mod cluster;

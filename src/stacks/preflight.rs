@@ -1,6 +1,6 @@
 //! Jobs that prepare the deploy of a service on a machine, and give an answer. They need no ssh.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -11,6 +11,7 @@ use crate::cluster::Cluster;
 use crate::compose;
 use crate::error::StackError;
 use crate::members::POLL_INTERVAL;
+use base::board::Board;
 use fleet_api::client::{FleetError, StateFilter};
 use fleet_api::wire::api::{Unit, UnitState};
 use fleet_api::wire::events::printable;
@@ -18,7 +19,7 @@ use fleet_api::wire::service::SECTION;
 use fleet_api::wire::stack::{HELPER_PREFIX, STACK_KEY, is_helper};
 use fleet_api::wire::unit_file::FLEET_SECTION;
 use fleet_api::wire::words::word;
-use fleet_api::wire::{JobState, UnitName, UnitOption, login};
+use fleet_api::wire::{JobState, UnitName, UnitOption, boards, login};
 use rpc::wire::machines::label;
 
 const SCRIPT: &str = include_str!("preflight.sh");
@@ -46,6 +47,8 @@ pub(crate) enum Place {
 pub(crate) struct Preflight<'a> {
     pub(crate) service: &'a compose::Service,
     pub(crate) place: Place,
+    /// CPUs that its machine may have.
+    pub(crate) boards: BTreeSet<Board>,
     /// Verb of `preflight.sh`, and its arguments.
     pub(crate) words: Vec<String>,
     /// Value of `Publish=`, for a job that takes a port.
@@ -75,7 +78,13 @@ pub(crate) type Outcome = Result<Answer, Failure>;
 impl<'a> Preflight<'a> {
     pub(crate) fn new(service: &'a compose::Service, place: Place, words: &[&str]) -> Self {
         let words = words.iter().map(|&word| word.to_owned()).collect();
-        Self { service, place, words, publishes: None }
+        Self { service, place, boards: boards::allowed_by(&service.file), words, publishes: None }
+    }
+
+    /// Keeps it off the machines with other CPUs.
+    pub(crate) fn only_on(mut self, boards: &BTreeSet<Board>) -> Self {
+        self.boards.retain(|board| boards.contains(board));
+        self
     }
 
     /// Returns the unit, under a name that no earlier job has had.
@@ -91,7 +100,9 @@ impl<'a> Preflight<'a> {
             (FLEET_SECTION, "Secret") => suits && line.value.starts_with(login::PREFIX),
             _ => false,
         };
-        let mut options: Vec<_> = file.options().iter().filter(is_shared).cloned().collect();
+        let limit = boards::limit_to(&self.boards).filter(|_| suits);
+        let shared = file.options().iter().filter(is_shared).cloned();
+        let mut options: Vec<_> = limit.into_iter().chain(shared).collect();
         let mut add =
             |section, key, value: &str| options.push(UnitOption::new(section, key, value));
 

@@ -3,9 +3,12 @@
 #
 # fleetd publishes the output. Its lines `KEY=VALUE` are the answer, and after a failure its last line is the reason.
 
-# Prints the digests, the volumes and the kind of check of an image. `index` works with all versions of Docker.
+# Prints the digests, the volumes, the kind of check and the CPU of an image, and the CPU of this machine.
+# `index` works with all versions of Docker.
 describe() {
+    echo "cpu=$(uname -m)"
     docker image inspect -f 'digests={{json .RepoDigests}}
+architecture={{.Architecture}}
 volumes={{json (index .Config "Volumes")}}
 check={{with index .Config "Healthcheck"}}{{with index . "Test"}}{{index . 0}}{{end}}{{end}}' "$1"
 }

@@ -1,6 +1,7 @@
 //! What a deploy tells its owner while it works.
 
 use crate::error::MissingData;
+use base::board::Board;
 use rpc::wire::machines::SHORT_ID_CHARS;
 
 /// Receiver of news: a terminal, or the job of a restore.
@@ -42,6 +43,16 @@ pub enum Warning<'a> {
     NetworkChanged { other: &'a str, network: &'a str },
     #[error("{other} is on the network {network} too, and no longer reaches {stack} by it")]
     NetworkDropped { other: &'a str, network: &'a str, stack: &'a str },
+    #[error(
+        "{key} stays off the machines with {board}, since its image cannot be tried there: {why}"
+    )]
+    Untried { key: &'a str, board: Board, why: String },
+    #[error(
+        "{key} leaves the machines with {board}, since none has tried its new image; deploy again once one can"
+    )]
+    Dropped { key: &'a str, board: Board },
+    #[error("{key} is for {board} alone, which only one machine has, so it has no failover")]
+    OneMachine { key: &'a str, board: Board },
     #[error("a failover of {key} needs the registry, since no spare machine has its image: {why}")]
     NoSpare { key: &'a str, why: String },
     #[error(

@@ -11,6 +11,7 @@ use crate::error::{Result, StackError};
 use crate::gather::Facts;
 use crate::images::Images;
 use crate::isolation;
+use crate::progress::Report;
 use crate::secrets;
 use crate::state::{ClusterState, data_of};
 use fleet_api::wire::image::Pin;
@@ -31,7 +32,12 @@ pub struct Return {
 
 impl Cluster {
     /// Returns the facts of a rollback. The caller has the stack's lock.
-    pub async fn facts_of_return(&self, name: &str, wish: Return) -> Result<Facts> {
+    pub async fn facts_of_return(
+        &self,
+        name: &str,
+        wish: Return,
+        report: &mut impl Report,
+    ) -> Result<Facts> {
         let history = self.history(name).await?;
         let stack = || name.to_owned();
         let release = match wish.number {
@@ -68,7 +74,8 @@ impl Cluster {
         }
 
         let secrets = secrets::existing(self, &stack).await?;
-        let (images, returns_to) = (Images::released(pins), Some(release.number));
+        let (mut images, returns_to) = (Images::released(pins), Some(release.number));
+        images.try_boards(self, (&stack, &state), report).await?;
         Ok(Facts {
             stack,
             state,

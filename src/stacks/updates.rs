@@ -8,8 +8,10 @@ use crate::error::{Result, StackError};
 use crate::gather::Facts;
 use crate::images::{self, Images, STAMP_DIGITS};
 use crate::preflight::Preflight;
+use crate::progress::Report;
 use crate::secrets;
 use fleet_api::client::holdings::stack_of;
+use fleet_api::wire::boards::allowed_by;
 use fleet_api::wire::image::{self, Pin};
 use fleet_api::wire::outdated::{AUTO_UPDATE_KEY, updates_itself};
 use fleet_api::wire::service::SECTION;
@@ -33,6 +35,8 @@ pub enum UpdateObstacle {
     OtherVersion,
     #[error("the new image has other volumes or another kind of health check")]
     OtherImage,
+    #[error("the new image is not known to be for each CPU that the old one is for")]
+    FewerBoards,
 }
 
 impl Cluster {
@@ -64,6 +68,7 @@ impl Cluster {
         &self,
         name: &str,
         digests: &BTreeMap<String, String>,
+        report: &mut impl Report,
     ) -> Result<Facts> {
         let history = self.history(name).await?;
         let contents = history.stable().ok_or_else(|| StackError::LostText(name.to_owned()))?;
@@ -85,8 +90,10 @@ impl Cluster {
             let ((old, reference), file) =
                 parts.ok_or_else(|| refusal(UpdateObstacle::OtherVersion))?;
 
+            let had = state.pin(&service, &service.file).unwrap_or(old).variants.boards();
             let jobs =
-                [Preflight::new(&service, state.place(&service), &["get", &reference, "missing"])];
+                [Preflight::new(&service, state.place(&service), &["get", &reference, "missing"])
+                    .only_on(&had)];
             let answer = self
                 .run(&jobs)
                 .await?
@@ -95,10 +102,13 @@ impl Cluster {
             // These two are a part of the unit, which only its Compose file can give anew.
             let new = images::pin_of(&answer, &reference, None)
                 .filter(|new| (&new.volumes, new.has_check) == (&old.volumes, old.has_check));
-            pins.insert(
-                service.key.clone(),
-                new.ok_or_else(|| refusal(UpdateObstacle::OtherImage))?,
-            );
+            let mut new = new.ok_or_else(|| refusal(UpdateObstacle::OtherImage))?;
+
+            self.try_boards([(&service, &mut new)], &state.machines, report).await?;
+            if !(&had & &allowed_by(&service.file)).is_subset(&new.variants.boards()) {
+                return Err(refusal(UpdateObstacle::FewerBoards));
+            }
+            pins.insert(service.key.clone(), new);
 
             service.file = file;
             stack.services.push(service);

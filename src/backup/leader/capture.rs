@@ -87,7 +87,7 @@ pub(super) async fn run(
                 work.label(&machine)
             ));
         };
-        capture.result.parts.push(Part { machine, tree, data });
+        capture.result.parts.push(Part { arch: work.board(&machine), machine, tree, data });
     }
     capture.result.point.nested = capture.result.nested.keys().cloned().collect();
     Ok(capture.result)

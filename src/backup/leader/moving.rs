@@ -16,6 +16,7 @@ use crate::leader::{capture, handover, leftovers, services};
 use crate::order::{Names, Outcome, Step};
 use crate::place::Kind;
 use crate::place::remote::Repository;
+use base::board::Board;
 use fleet_api::client::StateFilter;
 use fleet_api::wire::api::UnitState;
 use fleet_api::wire::backups::Handover;
@@ -25,18 +26,20 @@ use rpc::wire::report::sentence;
 
 /// Most machines that are tried for data that may go anywhere.
 const CANDIDATES_MAX: usize = 20;
+const NO_TARGET: &str =
+    "no other machine can take it; one with another CPU does only if it is named";
 /// A pass that takes longer is repeated, so that the stop has only the changes of a short one.
 const SHORT_PASS: Duration = Duration::from_secs(10);
 const PASSES_MAX: usize = 3;
 const START_TIMEOUT: Duration = Duration::from_mins(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Returns machines that may get data, those with the least first.
-pub(super) fn candidates(work: &Work<'_>, all: &[Data]) -> Vec<String> {
+/// Returns machines with a CPU that may get data, those with the least first. The files of a database may depend on it.
+pub(super) fn candidates(work: &Work<'_>, all: &[Data], board: Board) -> Vec<String> {
     let machines = work.machines.lock();
-    let open = machines
-        .values()
-        .filter(|it| it.reports_data && it.metadata.get(DRAIN).is_none_or(String::is_empty));
+    let open = machines.values().filter(|it| {
+        it.arch == board && it.reports_data && it.metadata.get(DRAIN).is_none_or(String::is_empty)
+    });
     let mut ids: Vec<_> = open.map(|machine| machine.id.clone()).collect();
     ids.sort_by_cached_key(|id| all.iter().filter(|data| data.machine == *id).count());
     ids.truncate(CANDIDATES_MAX);
@@ -78,7 +81,8 @@ pub(super) async fn run(work: &Work<'_>, name: &str, wanted: Option<&str>) -> Re
 
     let names: Names = moved.iter().map(|data| data.name.clone()).collect();
     handover::refuse_one_offs(work, &names).await?;
-    let mut machines = wanted.map_or_else(|| candidates(work, &all), |id| vec![id.to_owned()]);
+    let mut machines =
+        wanted.map_or_else(|| candidates(work, &all, work.board(from)), |id| vec![id.to_owned()]);
     machines.retain(|id| id != from);
     let to = target(work, &names, machines).await?;
 
@@ -108,7 +112,7 @@ async fn target(work: &Work<'_>, names: &Names, machines: Vec<String>) -> Result
             Some(why) => drop(first.get_or_insert(format!("on {}, {why}", work.label(&machine)))),
         }
     }
-    refused(first.unwrap_or_else(|| "no other machine can take it".to_owned()))
+    refused(first.unwrap_or_else(|| NO_TARGET.to_owned()))
 }
 
 /// Makes room on the new machine. Returns the names of the data that gets a copy of its own.

@@ -21,6 +21,7 @@ use rpc::wire::prefixes::FLEET;
 use rpc::wire::trust::{COMPOSE_SALT, SECRETS};
 use stacks::apply::{Observer, apply, removals};
 use stacks::cluster::{Cluster, Vault};
+use stacks::compose;
 use stacks::compose::Secret;
 use stacks::error::StackError;
 use stacks::members::{Member, POLL_INTERVAL, in_groups, in_order};
@@ -146,6 +147,27 @@ pub(super) async fn lasting_units(
     Ok(instances.filter(|unit| units.contains(unit)).collect())
 }
 
+/// Returns saved services whose images have been tried on each CPU of this cluster.
+pub(super) async fn for_this_cluster(
+    work: &Work<'_>,
+    saved: &[SavedService],
+) -> Result<Vec<SavedService>> {
+    let service =
+        |it: &SavedService| it.unit().map(|(unit, file)| compose::Service::deployed(unit, file));
+    let services = saved.iter().map(service).collect::<Result<Vec<_>>>()?;
+    let (mut saved, machines) = (saved.to_vec(), work.machines.lock().clone());
+
+    let mut images = Vec::new();
+    for (service, own) in services.iter().zip(&mut saved) {
+        images.extend(own.image.as_mut().map(|pin| (service, pin)));
+    }
+    // The login of a registry may come only with the restore.
+    if let Err(error) = cluster(work).try_boards(images, &machines, &mut Restorer(work)).await {
+        work.warn(format!("its images cannot be tried on each CPU: {}", base::exit::chain(&error)));
+    }
+    Ok(saved)
+}
+
 /// Asks fleet if the saved services can replace the present ones, with their data on these machines. Returns its refusal.
 pub(super) async fn obstacle(
     work: &Work<'_>,
@@ -161,6 +183,9 @@ pub(super) async fn obstacle(
             (service.name.clone(), options)
         };
         trial.deployed = saved.iter().map(lines).collect();
+        let variants =
+            |it: &SavedService| Some((it.name.clone(), it.image.as_ref()?.variants.clone()));
+        trial.variants = saved.iter().filter_map(variants).collect();
     }
 
     match work.fleet.check(&trial).await {
@@ -196,7 +221,8 @@ pub(super) async fn deploy(work: &Work<'_>, manifest: &Manifest) -> Result<()> {
     }
 
     let present = work.fleet.services().await?.unwrap_or_default();
-    for saved in &manifest.services {
+    let services = Box::pin(for_this_cluster(work, &manifest.services)).await?;
+    for saved in &services {
         let (unit, file) = saved.unit()?;
         let request = saved.image.clone().map(|pin| PinRequest { essence: essence(&file), pin });
         steps.extend(request.map(|request| Step::RecordImage { unit, request }));

@@ -11,6 +11,7 @@ use crate::leader::Leader;
 use crate::leader::schedule::{Overview, StackState};
 use crate::order::{Answer, BEAT, Order, Outcome, Step};
 use crate::store::{Store, new_id};
+use base::board::Board;
 use fleet_api::client::FleetClient;
 use fleet_api::wire::api::Machine;
 use fleet_api::wire::backups::{CATALOGS, Catalog, JOBS, Job, JobResult, POLICIES};
@@ -162,6 +163,10 @@ impl<'a> Work<'a> {
 
     pub(super) fn policy_path(&self) -> String {
         format!("{POLICIES}/{}", self.stack)
+    }
+
+    pub(super) fn board(&self, id: &str) -> Board {
+        self.machines.lock().get(id).map_or_default(|machine| machine.arch)
     }
 
     /// Returns `true` if a machine was in fleet at the last look.

@@ -14,9 +14,11 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, XattrFlags};
 use serde::{Deserialize, Serialize};
 
+use crate::MARKS;
+use crate::OWN_PREFIX;
 use crate::error::{Result, refused};
 use crate::machine::leftovers::BEFORE;
-use crate::machine::tree::{self, MARKS, OWN_PREFIX};
+use crate::machine::tree;
 use crate::machine::{STATE, record, records, write_record};
 use base::file_error::failed;
 use fleet_api::wire::data;

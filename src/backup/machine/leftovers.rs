@@ -6,9 +6,10 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use crate::OWN_PREFIX;
 use crate::error::{Result, refused};
 use crate::machine::live;
-use crate::machine::tree::{self, OWN_PREFIX, Tree};
+use crate::machine::tree::{self, Tree};
 use crate::manifest::Saved;
 
 /// Start of the end of their names. The time follows.

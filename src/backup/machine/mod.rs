@@ -47,7 +47,6 @@ use fleet_api::wire::backups::{JOBS, Job};
 use rpc::keys::KeysFailure;
 use rpc::mirror::{self, Values};
 use rpc::wire::backups::{ANSWERS, ORDERS};
-pub(crate) use tree::{MARKS, OWN_PREFIX};
 
 /// Directory of the daemon's records.
 const STATE: &str = "/var/lib/corebox/backup-agent";

@@ -4,10 +4,12 @@ use std::fs;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
+use crate::MARKS;
+use crate::OWN_PREFIX;
 use crate::RUN;
 use crate::error::{BackupError, Result};
 use crate::machine::live::Live;
-use crate::machine::tree::{MARKS, Name, OWN_PREFIX};
+use crate::machine::tree::Name;
 use crate::place::relay;
 use crate::place::remote::Repository;
 use crate::program::Program;

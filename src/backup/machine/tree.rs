@@ -15,6 +15,7 @@ use rustix::fs::{FileType, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
+use crate::OWN_PREFIX;
 use crate::error::{Result, refused};
 use base::file_error::failed;
 use base::sha256::Sha256;
@@ -25,10 +26,6 @@ pub(super) const ENTRIES_MAX: usize = 2_000_000;
 pub(super) const SLACK: i64 = 2;
 /// Size from which the content of a file costs more than its attributes.
 const LARGE_BYTES: u64 = 1 << 20;
-/// Start of the names that imports and restores leave in a mount point.
-pub(crate) const OWN_PREFIX: &str = ".corebox-";
-/// Pattern of the attributes with which fleet marks the live copy. No other copy may have them.
-pub(crate) const MARKS: &str = "trusted.corebox.*";
 
 /// Path that begins with the name of the tree's root.
 pub(super) type Name = Box<[u8]>;

@@ -4,6 +4,7 @@
 //!
 //! **Not here:** retries, except while a daemon of a large cluster reads the registry, and those of a patient client.
 
+pub mod boards;
 pub mod drain;
 pub mod history;
 pub mod holdings;

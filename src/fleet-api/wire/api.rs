@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::wire::registry::{HealthReport, JobState};
 use crate::wire::unit_file::UnitOption;
 use crate::wire::{Requirements, UnitFile, UnitName};
+use base::board::Board;
 use base::host::conditions::Conditions;
 
 /// Path prefix of all resources.
@@ -103,6 +104,8 @@ pub struct Machine {
     /// Metadata, such as `region=eu`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub metadata: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "Board::is_default")]
+    pub arch: Board,
     /// `true` if it has joined by a token.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_worker: bool,

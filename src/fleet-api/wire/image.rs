@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use crate::wire::boards::Variants;
 use crate::wire::service::SECTION;
 use crate::wire::service_record::digits;
 use crate::wire::{UnitFile, UnitHash};
@@ -37,6 +38,8 @@ pub struct Pin {
     /// Number of the words behind the image that are a part of the service's `entrypoint`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub entry_words: Option<usize>,
+    #[serde(skip_serializing_if = "Variants::is_plain")]
+    pub variants: Variants,
 }
 
 impl Pin {

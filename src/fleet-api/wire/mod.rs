@@ -13,6 +13,7 @@
 
 pub mod api;
 pub mod backups;
+pub mod boards;
 pub mod built;
 pub mod container_check;
 pub mod copies;

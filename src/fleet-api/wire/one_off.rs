@@ -3,6 +3,7 @@
 //! As a unit it gets the secrets, the image and the machine of the service's data in the usual ways. A second start of
 //! it, as after a reboot, only creates the container, so the command never runs twice.
 
+use crate::wire::boards;
 use crate::wire::image::Pin;
 use crate::wire::service::{RUN_TIME_MAX, SECTION};
 use crate::wire::stack::CONTAINER;
@@ -104,7 +105,10 @@ impl OneOff {
             UnitOption::new(SECTION, "Job", "true"),
             UnitOption::new(SECTION, "HealthyWithin", format!("{}s", RUN_TIME_MAX.as_secs())),
         ];
-        Ok(service.options().iter().filter(is_shared).cloned().chain(own).collect())
+        let mut allowed = boards::allowed_by(service);
+        allowed.retain(|board| pin.is_none_or(|pin| pin.variants.has(*board) == Some(true)));
+        let shared = service.options().iter().filter(is_shared).cloned();
+        Ok(boards::limit_to(&allowed).into_iter().chain(shared).chain(own).collect())
     }
 
     fn command(&self, service: &UnitFile, pin: Option<&Pin>) -> Result<String, Unfit> {

@@ -7,8 +7,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::wire::boards::ARCH_METADATA;
 use crate::wire::names::UnitName;
 use crate::wire::unit_file::{FLEET_SECTION, UnitFile};
+use base::board::Board;
 use base::glob;
 use rpc::wire::machines::SHORT_ID_CHARS;
 
@@ -155,7 +157,8 @@ impl Requirements {
     /// Returns the first required metadata key that a machine does not satisfy.
     pub fn unmet_metadata<'a>(&'a self, machine: &BTreeMap<String, String>) -> Option<&'a str> {
         let has = |key: &str, values: &BTreeSet<String>| {
-            machine.get(key).is_some_and(|value| values.contains(value))
+            let implied = (key == ARCH_METADATA).then_some(Board::default().name());
+            machine.get(key).map(String::as_str).or(implied).is_some_and(|it| values.contains(it))
         };
         self.metadata.iter().find(|(key, values)| !has(key, values)).map(|(key, _)| key.as_str())
     }

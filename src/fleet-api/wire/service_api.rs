@@ -12,6 +12,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::wire::boards::Variants;
 use crate::wire::image::Pin;
 use crate::wire::registry::Starts;
 use crate::wire::service_record::{Hold, Runs, Version};
@@ -66,6 +67,9 @@ pub struct Trial {
     /// Data that other stacks may write to as well. Without this, any is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shared: Option<BTreeSet<String>>,
+    /// Boards of the images of the deployed ones, by their names.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub variants: BTreeMap<String, Variants>,
     /// `true` for a rollback.
     #[serde(default, rename = "goesBack", skip_serializing_if = "std::ops::Not::not")]
     pub goes_back: bool,

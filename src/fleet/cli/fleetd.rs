@@ -19,6 +19,7 @@ use crate::daemon::history::History;
 use crate::daemon::run::{self, Context, ControlMessage, FLEET_VERSION};
 use crate::daemon::services::checks::LocalChecker;
 use crate::daemon::services::{dns, steady};
+use base::board::Board;
 use base::cli::applet::Applet;
 use base::cli::output::Output;
 use base::cli::{daemon, environment};
@@ -206,6 +207,7 @@ async fn serve(
         boot_id: host.boot_id(),
         address: follow_address(&tasks),
         room: room(),
+        board: Board::OWN,
         conditions: follow_conditions(history.clone(), &tasks),
         history,
         ..Context::new(run::connect_through(net.clone()), systemd, machine_id, String::new())

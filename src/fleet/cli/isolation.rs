@@ -11,8 +11,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::daemon::agent::drop_ins::bridge_file;
 use crate::daemon::isolation::bridge::{self, BridgeError};
-use crate::daemon::isolation::keeper::{self, Keeper};
+use crate::daemon::isolation::keeper::Keeper;
 use crate::daemon::isolation::policy::{Claim, Policy};
+use crate::daemon::isolation::request;
 use base::cli::output::Output;
 use base::cli::{daemon, runtime};
 use base::docker::Docker;
@@ -91,7 +92,7 @@ async fn join(unit: &str, container: Option<&String>) -> Result<(), JoinError> {
     let (bridge, rules) = tokio::join!(
         biased;
         bridge::provide(&claim, mtu),
-        keeper::ask(&net, run, Some(claim.address)),
+        request::ask(&net, run, Some(claim.address)),
     );
     rules.map_err(JoinError::Rules)?;
     bridge?;

@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use base::board::Board;
 use fleet_api::wire::registry::JobState;
 use fleet_api::wire::registry::Resources;
 use fleet_api::wire::service::SECTION;
 use fleet_api::wire::stack::STACK_KEY;
-use fleet_api::wire::{Requirements, ServiceOptions, UnitFile, UnitHash, UnitName, built};
+use fleet_api::wire::{Requirements, ServiceOptions, UnitFile, UnitHash, UnitName, boards, built};
 
 /// Unit with its file.
 #[derive(Debug, PartialEq, Eq)]
@@ -24,6 +25,8 @@ pub struct Unit {
     pub service: Option<Box<ServiceOptions>>,
     /// Digests of its images, of those that the members keep.
     pub images: BTreeSet<String>,
+    /// Boards that its file allows.
+    pub boards: BTreeSet<Board>,
 }
 
 impl Unit {
@@ -40,7 +43,8 @@ impl Unit {
         let essence = if is_counted { file.without(SECTION, "Instances").hash() } else { hash };
         let (requirements, images) =
             (Requirements::read(&name, &file), built::images_of(file.options()));
-        Self { name, hash, essence, file, requirements, service, images }
+        let boards = boards::allowed_by(&file);
+        Self { name, hash, essence, file, requirements, service, images, boards }
     }
 
     #[must_use]

@@ -11,6 +11,7 @@ use crate::daemon::cluster::Cluster;
 use crate::daemon::data::rules::Standing;
 use crate::daemon::index::MachineUnits;
 use crate::daemon::job::Unit;
+use base::board::Board;
 use fleet_api::wire::isolation::CONTAINERS_MAX;
 use fleet_api::wire::registry::{MachineObject, Resources};
 use fleet_api::wire::service::ServiceOptions;
@@ -32,6 +33,12 @@ pub enum RejectReason {
         /// Value of the machine.
         found: Option<String>,
     },
+    /// File of the unit does not allow the CPU of the machine.
+    OtherCpu(Board),
+    /// Image of the unit is not for the CPU of the machine.
+    NoVariant(Board),
+    /// Image of the unit has not been tried on the CPU of the machine.
+    UntriedCpu(Board),
     /// Required peer is not on the machine.
     Peer { unit: String },
     /// Conflicting unit is on the machine.
@@ -106,6 +113,12 @@ impl fmt::Display for RejectReason {
                     wanted.join(" or ")
                 )
             }
+            Self::OtherCpu(board) => write!(f, "its CPU is {board}, and the unit is for another"),
+            Self::NoVariant(board) => write!(f, "its CPU is {board}, which the image is not for"),
+            Self::UntriedCpu(board) => write!(
+                f,
+                "its CPU is {board}, on which the image is untried; `corebox deploy` tries it"
+            ),
             Self::Peer { unit } => write!(f, "peer `{unit}` is not scheduled here (MachineOf)"),
             Self::Conflict { unit } => write!(f, "conflicts with `{unit}`, which is here"),
             Self::ReplacedBy { unit } => write!(f, "`{unit}`, which is here, replaces it"),
@@ -186,6 +199,31 @@ pub fn may_have_secrets(unit: &Unit, machine: &MachineObject) -> Result<(), Reje
         .map_or(Ok(()), |requirement| Err(RejectReason::Unproved { requirement }))
 }
 
+/// Checks that a unit and its image are for the CPU of a machine.
+pub fn suits_cpu(
+    cluster: &Cluster,
+    unit: &Unit,
+    machine: &MachineObject,
+) -> Result<(), RejectReason> {
+    let board = machine.features.arch;
+    if !unit.boards.contains(&board) {
+        return Err(RejectReason::OtherCpu(board));
+    }
+
+    let services = cluster.services();
+    let verdict = match unit.service.as_ref().and_then(|_| services.recorded_image(unit)) {
+        Some(pin) => pin.variants.has(board),
+        // 0.2.0 has recorded no images, and has known only amd64.
+        None if !board.is_default() && unit.stack().is_some() => {
+            let is_deployed =
+                services.owner(&unit.name).or(services.get(unit.name.as_str())).is_some();
+            (!is_deployed).then_some(true)
+        }
+        None => Some(true),
+    };
+    verdict.ok_or(RejectReason::UntriedCpu(board))?.ok_or(RejectReason::NoVariant(board))
+}
+
 fn knows_keys(unit: &Unit, machine: &MachineObject) -> bool {
     (machine.features.stacks || !unit.is(|options| options.needs_stacks))
         && (machine.features.sites
@@ -224,6 +262,7 @@ impl<'a> Candidate<'a> {
             index.global.values().map(|unit| cluster.services().global_on(unit, &machine.id))
         {
             if unit.requirements.unmet_metadata(&machine.metadata).is_none()
+                && suits_cpu(cluster, unit, machine).is_ok()
                 && may_have_secrets(unit, machine).is_ok()
                 && knows_keys(unit, machine)
                 && (machine.features.networks || !unit.is_isolated())
@@ -415,6 +454,11 @@ impl<'a> Placements<'a> {
                 wanted: requirements.metadata[key].iter().cloned().collect(),
                 found: candidate.machine.metadata.get(key).cloned(),
             });
+        }
+        match suits_cpu(self.cluster, unit, candidate.machine) {
+            // A lack of knowledge stops no unit.
+            Err(RejectReason::UntriedCpu(_)) if candidate.scheduled.names.contains(name) => {}
+            verdict => verdict?,
         }
         may_have_secrets(unit, candidate.machine)?;
         if let Some(peer) = requirements.peers.iter().find(|peer| !candidate.has(peer)) {

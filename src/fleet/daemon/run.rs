@@ -31,7 +31,7 @@ use crate::daemon::config::Config;
 use crate::daemon::engine::{Engine, collector, drain, vanished, witness};
 use crate::daemon::history::{self, History};
 use crate::daemon::isolation::networks::{Networks, NetworksContext};
-use crate::daemon::isolation::{keeper, range};
+use crate::daemon::isolation::{range, request};
 use crate::daemon::logs::sender::Sender;
 use crate::daemon::logs::{self, Logs};
 use crate::daemon::registry::RegistryClient;
@@ -41,6 +41,7 @@ use crate::daemon::services::monitor::{Monitor, MonitorContext};
 use crate::daemon::services::responses;
 use crate::daemon::source::Source;
 use crate::daemon::view::ClusterView;
+use base::board::Board;
 use base::clock::{Clock, SystemClock};
 use base::host::Linux;
 use base::host::conditions::Conditions;
@@ -56,6 +57,7 @@ use base::tasks::Tasks;
 use base::url::Url;
 use fleet_api::data::folder::DataFolder;
 use fleet_api::wire::RegistryPaths;
+use fleet_api::wire::boards::ARCH_METADATA;
 use fleet_api::wire::registry::{DISABLE_ENGINE, Features, MachineObject, Resources};
 use fleet_api::wire::vitals::Vitals;
 use rpc::calls::{Callee, Caller};
@@ -123,6 +125,7 @@ pub struct Context {
     pub address: watch::Receiver<String>,
     /// Memory and CPUs of this machine.
     pub room: Resources,
+    pub board: Board,
     /// Dangers to this machine, and their changes.
     pub conditions: watch::Receiver<Conditions>,
     /// Report of this machine about itself, if it makes one.
@@ -158,6 +161,7 @@ impl Context {
             boot_id: String::new(),
             address: fixed_address(address),
             room: Resources { memory: u64::MAX, milli_cpus: u64::MAX },
+            board: Board::default(),
             conditions: watch::channel(Conditions::default()).1,
             vitals: watch::channel(None).1,
             history: None,
@@ -442,10 +446,13 @@ async fn stop(tasks: Tasks) {
 fn machine(config: &Config, context: &Context) -> MachineObject {
     let capabilities =
         [(DISABLE_ENGINE.to_owned(), config.disable_engine), ("GRPC".to_owned(), false)].into();
+    // The metadata of a machine with amd64 stay as fleet 1.0 shows them.
+    let arch = (!context.board.is_default())
+        .then(|| (ARCH_METADATA.to_owned(), context.board.to_string()));
     MachineObject {
         id: context.machine_id.clone(),
         public_ip: config.public_ip.clone().unwrap_or_else(|| context.address.borrow().clone()),
-        metadata: config.metadata.clone(),
+        metadata: arch.into_iter().chain(config.metadata.clone()).collect(),
         capabilities,
         version: FLEET_VERSION.to_owned(),
         room: Some(context.room),
@@ -467,10 +474,12 @@ fn features(config: &Config, context: &Context) -> Features {
         peers: true,
         runs: true,
         calls: config.etcd_tls.certificate.is_some(),
-        networks: keeper::socket(&context.run_folder).exists(),
+        networks: request::socket(&context.run_folder).exists(),
         isolates_stacks: config.isolates_stacks,
         sites: true,
         releases: true,
+        boards: true,
+        arch: context.board,
         history: context.history.is_some() && config.etcd_tls.certificate.is_some(),
     }
 }

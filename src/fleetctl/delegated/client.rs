@@ -25,6 +25,7 @@ use base::net::Io;
 use base::tasks::blocking;
 use fleet_api::wire::logs::read_line;
 use rpc::wire::calls::Topic;
+use stacks::boards::BuildBoards;
 use stacks::cluster::Vault;
 
 /// Signs of life that a member may miss.
@@ -83,17 +84,46 @@ impl Session {
         };
         let work = work.ok_or_else(|| self.refuse(NEEDS_ADMIN))?;
 
-        let command = Command {
+        let command = self.command_of(work);
+        if line_of(&command).len() > COMMAND_BYTES_MAX {
+            return Err(self.refuse("Error deploying: the files of a stack have at most 24 MiB"));
+        }
+        Ok(command)
+    }
+
+    fn command_of(&self, work: Work) -> Command {
+        Command {
             work,
             login: login(),
             directory: self.directory.to_string_lossy().into_owned(),
             columns: self.output.columns(),
             can_ask: self.output.keyboard().is_some(),
-        };
-        if line_of(&command).len() > COMMAND_BYTES_MAX {
-            return Err(self.refuse("Error deploying: the files of a stack have at most 24 MiB"));
         }
-        Ok(command)
+    }
+
+    /// Asks a member for the boards for the builds of a stack.
+    async fn build_boards(&mut self, stack: &str) -> CommandResult<BuildBoards> {
+        let command = line_of(&self.command_of(Work::BuildBoards(stack.to_owned())));
+        let mut io = BufReader::new(self.call_member().await?);
+
+        let exchange = async {
+            io.write_all(command.as_bytes()).await?;
+            io.flush().await?;
+            while let Some(line) = read_line(&mut io).await? {
+                match serde_json::from_slice(&line)? {
+                    Reply::Out(text) => return Ok(Some(serde_json::from_str(&text)?)),
+                    Reply::Err(text) => self.output.prompt(text),
+                    Reply::Exit(_) => return Ok(None),
+                    Reply::Alive | Reply::Question => {}
+                }
+            }
+            Err(io::Error::from(io::ErrorKind::UnexpectedEof))
+        };
+        let answer = timeout(ALIVE_INTERVAL * SILENT_INTERVALS_MAX, exchange).await;
+        let answer = answer.unwrap_or_else(|silence| Err(silence.into()));
+        answer
+            .map_err(|why| self.refuse(format_args!("Error asking a member: {why}")))?
+            .ok_or(Exit::Failure)
     }
 
     async fn pack(&mut self, deploy: StackDeploy) -> CommandResult<Work> {
@@ -105,9 +135,14 @@ impl Session {
             stack.builds.clear();
         }
 
+        let boards = if stack.builds.is_empty() {
+            BuildBoards::default()
+        } else {
+            self.build_boards(&stack.name).await?
+        };
         let orders = stack.builds.iter().map(|(key, build)| Order { key, build, deployed: None });
         let pulls = deploy.request.stamp.is_some();
-        for (key, name) in self.build(orders.collect(), pulls).await? {
+        for (key, name) in self.build(orders.collect(), &boards, pulls).await? {
             parcel.add_image(key.clone(), &stack.builds[&key], &name);
         }
         parcel.origin = origin::of(&deploy.request).await;

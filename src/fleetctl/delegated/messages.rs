@@ -48,6 +48,8 @@ pub(crate) struct Command {
 pub(crate) enum Work {
     Deploy(Box<Deploy>),
     OnSubject(Subject, Box<Action>),
+    /// The boards for the builds of this stack, as JSON.
+    BuildBoards(String),
 }
 
 /// The fields of [`StackDeploy`].
@@ -191,6 +193,7 @@ impl Work {
             Self::OnSubject(subject, action) => {
                 return Operation::OnSubject(subject, action.into_verb());
             }
+            Self::BuildBoards(stack) => return Operation::BuildBoards(stack),
             Self::Deploy(deploy) => *deploy,
         };
 

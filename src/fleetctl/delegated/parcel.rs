@@ -145,7 +145,9 @@ impl Parcel {
     }
 }
 
-fn hash_of(Build { repository, arguments, variables }: &Build) -> String {
+fn hash_of(Build { repository, platform, arguments, variables }: &Build) -> String {
     let variables: Vec<_> = variables.iter().map(|(name, value)| (name, &value.0)).collect();
-    hex::encode(Sha256::digest(serde_json::json!([repository, arguments, variables]).to_string()))
+    hex::encode(Sha256::digest(
+        serde_json::json!([repository, platform, arguments, variables]).to_string(),
+    ))
 }

@@ -36,6 +36,7 @@ use fleet_api::wire::{built, image, lock};
 use rpc::document;
 use rpc::wire::settings::Notice;
 use stacks::apply::{apply, destroy};
+use stacks::boards::BuildBoards;
 use stacks::changes::Difference;
 use stacks::compose::{self, Access, Files, Found, Known, Request};
 use stacks::expiry::Lifetime;
@@ -121,7 +122,8 @@ impl Session {
     ) -> CommandResult {
         let work = async |session: &mut Self| {
             let (cluster, consent) = (session.cluster(), Consent::yes(false));
-            let facts = session.told(cluster.facts_of_update(stack, digests).await)?;
+            let facts = cluster.facts_of_update(stack, digests, session).await;
+            let facts = session.told(facts)?;
             let differences = session.check(&facts, consent).await?;
             session.get_consent(&facts, &differences, consent).await?;
 
@@ -233,7 +235,9 @@ impl Session {
             Some(Order { key: &service.key, build: service.build.as_ref()?, deployed })
         });
         let Supply::Sent(parcel) = supply else {
-            return self.build(orders.collect(), pulled_at.is_some()).await;
+            return self
+                .build(orders.collect(), &BuildBoards::of(state), pulled_at.is_some())
+                .await;
         };
 
         let sent = |Order { key, build, .. }| {
@@ -310,6 +314,14 @@ impl Session {
                 self.output.complain(format_args!("hint: {hint}"));
             }
         })
+    }
+
+    /// Prints the boards for the builds of a stack, for a client that cannot read the cluster.
+    pub(crate) async fn show_build_boards(&mut self, stack: &str) -> CommandResult {
+        self.permit(stack)?;
+        let state = self.told(self.cluster().state(stack).await)?;
+        self.output.line(serde_json::json!(BuildBoards::of(&state)));
+        Ok(())
     }
 
     /// Returns the deployed services of a stack, each before those that it needs.

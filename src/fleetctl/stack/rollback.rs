@@ -86,7 +86,8 @@ impl Session {
 
     async fn return_to_release(&mut self, stack: &str, rollback: Rollback) -> CommandResult {
         let cluster = self.cluster();
-        let facts = self.told(cluster.facts_of_return(stack, rollback.wish).await)?;
+        let facts = cluster.facts_of_return(stack, rollback.wish, self).await;
+        let facts = self.told(facts)?;
         let differences = self.check(&facts, rollback.consent).await?;
         self.get_consent(&facts, &differences, rollback.consent).await?;
 

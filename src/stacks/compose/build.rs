@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 
 use crate::compose::draft::{Context, Draft};
 use crate::compose::flags::{self, Shape};
+use crate::compose::placement;
 use crate::compose::tree::{Item, Value};
 use crate::compose::{Build, Note, Notes, Request, Secret};
+use base::board::Board;
 use fleet_api::wire::built::{REGISTRY, is_own};
 use fleet_api::wire::image;
 
@@ -52,7 +54,7 @@ pub(super) fn add_image(
     service: &Item,
     notes: &mut Notes,
 ) -> Result<(), Note> {
-    let named = service.text_of("image")?;
+    let (named, platform) = (service.text_of("image")?, platform(service)?);
     let Request { registry, builds_all, .. } = context.request;
     match service.get("build") {
         Some(build) if named.is_none() || registry.is_some() || *builds_all => {
@@ -68,6 +70,7 @@ pub(super) fn add_image(
 
             let mut all = Build {
                 repository,
+                platform,
                 arguments: arguments(service, build, notes)?,
                 variables: BTreeMap::new(),
             };
@@ -104,6 +107,18 @@ pub(super) fn add_image(
     Ok(())
 }
 
+/// Returns the `platform` of a service, or else the only one that its constraints allow.
+fn platform(service: &Item) -> Result<Option<String>, Note> {
+    let named = service.text_of("platform")?.filter(|text| !text.eq_ignore_ascii_case("linux"));
+    if let Some((item, text)) = service.get("platform").zip(named) {
+        Board::of_platform(text)
+            .ok_or_else(|| item.note("each machine is linux/amd64 or linux/arm64"))?;
+        return Ok(Some(text.to_owned()));
+    }
+    let boards = placement::boards(service)?;
+    Ok(boards.first().filter(|_| boards.len() == 1).map(|board| format!("linux/{board}")))
+}
+
 /// Gives a build a secret for `RUN --mount=type=secret`.
 fn add_secret(build: &mut Build, context: &Context<'_>, item: &Item) -> Result<(), Note> {
     let key = item.text_of("source")?.map_or_else(|| item.text(), Ok)?;
@@ -133,9 +148,7 @@ fn add_secret(build: &mut Build, context: &Context<'_>, item: &Item) -> Result<(
 
 fn arguments(service: &Item, build: &Item, notes: &mut Notes) -> Result<Vec<String>, Note> {
     let directory = context_of(service)?.unwrap_or_default();
-    // The machine that builds may have another CPU than the cluster.
-    let platform = service.text_of("platform")?.unwrap_or("linux/amd64");
-    let mut all = vec!["--platform".to_owned(), platform.to_owned()];
+    let mut all = Vec::new();
     let entries =
         if matches!(build.value, Value::Text(_)) { Vec::new() } else { build.entries()? };
     for (key, item) in entries {

@@ -8,6 +8,7 @@ use ring::hmac;
 
 use crate::compose::deployed::{Amendment, Edition, STAMP_KEY};
 use crate::compose::directories::{Directory, Layout};
+use crate::compose::placement;
 use crate::compose::private::{Private, public_variables};
 use crate::compose::project::Project;
 use crate::compose::tree::Item;
@@ -17,6 +18,7 @@ use crate::compose::{
 };
 use base::docker::image_name::registry_of;
 pub(super) use base::docker::run_line::DOCKER;
+use fleet_api::wire::boards::{ARCH_KEY, limit_to};
 use fleet_api::wire::guards::{Circumstances, guarded};
 use fleet_api::wire::isolation::Membership;
 use fleet_api::wire::outdated::AUTO_UPDATE_KEY;
@@ -280,6 +282,7 @@ impl Draft {
         // `updates::stamped` puts that line before this one.
         lines.list("Unit", AUTO_UPDATE_KEY, self.updates_itself.then_some("true"));
         lines.list("Unit", EXTERNAL_KEY, &self.external_networks);
+        lines.list("Unit", ARCH_KEY, limit_to(&placement::boards(item)?).map(|line| line.value));
         let stops_first = self.stops_first && self.kind == Kind::Replicated;
         lines.list("Unit", STOP_FIRST_KEY, stops_first.then_some("true"));
         for (key, value) in self.pace.iter().filter(|_| self.kind != Kind::Job) {

@@ -316,6 +316,8 @@ impl fmt::Debug for Secret {
 pub struct Build {
     /// Name in the registry, without a tag.
     pub repository: String,
+    /// Value of `--platform`; `None` if the cluster decides.
+    pub platform: Option<String>,
     /// Flags, and then the context.
     pub arguments: Vec<String>,
     /// Variables with the values of its secrets. They may come from `.env`.

@@ -1,8 +1,11 @@
 //! The key `deploy.placement`, which is written for Swarm.
 
+use std::collections::BTreeSet;
+
 use crate::compose::draft::Draft;
 use crate::compose::tree::Item;
 use crate::compose::{Note, Notes};
+use base::board::Board;
 use fleet_api::wire::data::is_volume;
 
 pub(super) fn add(draft: &mut Draft, placement: &Item, notes: &mut Notes) -> Result<(), Note> {
@@ -23,13 +26,34 @@ pub(super) fn add(draft: &mut Draft, placement: &Item, notes: &mut Notes) -> Res
     all.iter().try_for_each(|item| add_constraint(draft, item, notes))
 }
 
+/// Returns the boards that the constraints of a service allow.
+pub(super) fn boards(service: &Item) -> Result<BTreeSet<Board>, Note> {
+    let constraints =
+        ["deploy", "placement", "constraints"].iter().try_fold(service, |item, key| item.get(key));
+    let mut boards = BTreeSet::from(Board::ALL);
+    for item in constraints.map_or_default(Item::list) {
+        let Some((subject, value, is_equal)) = parts(item.text()?) else { continue };
+        if subject.eq_ignore_ascii_case("node.platform.arch") {
+            boards.retain(|board| (value.parse() == Ok(*board)) == is_equal);
+        }
+        if boards.is_empty() {
+            return Err(item.note("no machine fits, since each is amd64 or arm64"));
+        }
+    }
+    Ok(boards)
+}
+
+/// Returns the two sides of a constraint, and `true` if they must be equal.
+fn parts(text: &str) -> Option<(&str, &str, bool)> {
+    let (subject, value) = text.split_once("==").or(text.split_once("!="))?;
+    Some((subject.trim(), value.trim(), text.contains("==")))
+}
+
 fn add_constraint(draft: &mut Draft, item: &Item, notes: &mut Notes) -> Result<(), Note> {
     let unknown = || {
         item.note("a constraint is `node.labels.KEY == VALUE` for metadata, or names the role, the hostname or the platform")
     };
-    let text = item.text()?;
-    let (subject, value) = text.split_once("==").or(text.split_once("!=")).ok_or_else(unknown)?;
-    let (subject, value, is_equal) = (subject.trim(), value.trim(), text.contains("=="));
+    let (subject, value, is_equal) = parts(item.text()?).ok_or_else(unknown)?;
 
     // Swarm reads all but the key of a label in any case.
     let key = match subject.to_ascii_lowercase().splitn(3, '.').collect::<Vec<_>>()[..] {
@@ -39,11 +63,12 @@ fn add_constraint(draft: &mut Draft, item: &Item, notes: &mut Notes) -> Result<(
             ));
             return Ok(());
         }
-        ["node", "platform", "os" | "arch"] => {
-            let is_ours = ["linux", "x86_64", "amd64"].contains(&&*value.to_ascii_lowercase());
-            return (is_ours == is_equal)
-                .ok_or_else(|| item.note("each machine runs Linux on x86-64"));
+        ["node", "platform", "os"] => {
+            return (value.eq_ignore_ascii_case("linux") == is_equal)
+                .ok_or_else(|| item.note("each machine runs Linux"));
         }
+        // `boards` reads it.
+        ["node", "platform", "arch"] => return Ok(()),
         ["node", "hostname"] => {
             notes.warn(
                 item.note(format!("only a machine with the metadata `hostname={value}` fits")),

@@ -133,7 +133,7 @@ fn project_runs_from_its_dockerfile_and_its_logs_need_no_ssh() {
     });
     steps.step("a bad build changes nothing", || {
         site.refused("printf 'FROM scratch\\nCOPY missing /' > Bad; sed 's/build: ./build: {dockerfile: Bad}/' compose.yaml > bad.yaml; corebox deploy bad.yaml", "`docker build` has failed");
-        site.refused("printf 'FROM scratch\\nCOPY page /' > Bad; sed -i 's/  web:/&\\n    platform: linux\\/arm64/' bad.yaml; corebox deploy bad.yaml", "the image is for linux/arm64");
+        site.refused("printf 'FROM scratch\\nCOPY page /' > Bad; sed -i 's/  web:/&\\n    platform: linux\\/arm64/' bad.yaml; corebox deploy bad.yaml", "it is for arm64, which no machine has");
     });
     steps.step("Podman keeps the health check of a Dockerfile", || podman(&site));
     steps.step("a one-off command has the image, and is listed", || {
@@ -157,7 +157,9 @@ fn project_runs_from_its_dockerfile_and_its_logs_need_no_ssh() {
         site.0.cluster.remove(1);
         site.until("corebox ps web.app | grep 'node4.*healthy'");
         site.serves(2, "one");
-        site.until("corebox logs app 2>&1 | grep 'node1 is lost; only a copy of its last hour is left'");
+        site.until(
+            "corebox logs app 2>&1 | grep 'node1 is lost; only a copy of its last hour is left'",
+        );
         site.until("corebox ps --context ci web.app | grep 'node4.*healthy'");
     });
 }

@@ -73,7 +73,7 @@ mod tests {
         let data = saved.map(|name| (name.to_owned(), Saved::default())).into();
         let options = file("-v named-shop:/n -v common:/c").options().to_vec();
         let mut manifest = Manifest {
-            parts: vec![Part { machine: String::new(), tree: String::new(), data }],
+            parts: vec![Part { data, ..Part::default() }],
             services: vec![SavedService {
                 name: "db.shop@.service".into(),
                 options,

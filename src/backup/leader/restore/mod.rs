@@ -43,7 +43,11 @@ const LAG_TIMEOUT: Duration = Duration::from_secs(15);
 const STRANDED_MAX: usize = 100;
 
 pub(super) async fn run(work: &Work<'_>, state: &mut StackState, request: &Restore) -> Result<()> {
-    let opened = find::open(work, state, request).await?;
+    let mut opened = find::open(work, state, request).await?;
+    if request.only.is_empty() {
+        let services = &mut opened.manifest.services;
+        *services = Box::pin(services::for_this_cluster(work, services)).await?;
+    }
     let homes = homes::place(work, state, &opened.manifest, request).await?;
     let mut handover = Handover { homes, copied: opened.manifest.names(), ..Handover::default() };
     refuse_foreign_data(work, state, &handover).await?;

@@ -139,6 +139,11 @@ impl RegistryPaths {
         format!("{}/machines", self.prefix)
     }
 
+    /// Returns the directory with the room of each machine.
+    pub fn rooms(&self) -> String {
+        format!("{}/rooms", self.prefix)
+    }
+
     /// Returns the directory of the feeds. Watchers of the registry do not see it.
     pub fn feeds(&self) -> String {
         format!("{}/_feeds", self.prefix)

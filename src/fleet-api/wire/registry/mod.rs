@@ -40,6 +40,7 @@ use crate::wire::service_api::Condition;
 use crate::wire::service_record::digits;
 use crate::wire::unit_file::UnitHash;
 use crate::wire::vitals::Vitals;
+use base::board::Board;
 use base::host::conditions::Conditions;
 pub use keys::{Key, RegistryPaths};
 pub use rpc::wire::machines::{DISABLE_ENGINE, DRAIN, MOVE_FAILED};
@@ -178,6 +179,12 @@ pub struct Features {
     /// `true` if its machine keeps a history, and serves that, its access log and the copy of its logs.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub history: bool,
+    /// `true` if as the leader it keeps each unit on the CPUs that its image is for.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub boards: bool,
+    /// CPU of its machine. Unlike the metadata, no setting changes it.
+    #[serde(skip_serializing_if = "Board::is_default")]
+    pub arch: Board,
 }
 
 /// Value of `rooms/<id>`.

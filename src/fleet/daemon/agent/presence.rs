@@ -15,6 +15,7 @@ use crate::daemon::registry::RegistryClient;
 use crate::daemon::view::{ClusterView, Health};
 use base::backoff::Backoff;
 use base::host::conditions::Conditions;
+use fleet_api::client::boards::{self, OldMember};
 use fleet_api::wire::copies::Copies;
 use fleet_api::wire::registry::{Features, MachineObject};
 use fleet_api::wire::vitals::Vitals;
@@ -26,7 +27,7 @@ const FAILURES_MAX: u32 = 4;
 /// Retry delays while the store is unavailable. Machines return within a second after an outage.
 const STORE_RETRY_MIN: Duration = Duration::from_millis(100);
 const STORE_RETRY_MAX: Duration = Duration::from_secs(1);
-/// Retry delays while another machine has the same id.
+/// Retry delays while another machine has the same id, or a member is too old for this one.
 const ID_RETRY_MIN: Duration = Duration::from_secs(1);
 const ID_RETRY_MAX: Duration = Duration::from_mins(1);
 
@@ -41,6 +42,8 @@ enum PresenceError {
          give each machine its own /etc/machine-id, or wait until that one has expired"
     )]
     DuplicateId { id: String, address: String },
+    #[error(transparent)]
+    OldMember(#[from] OldMember),
     #[error(transparent)]
     Store(#[from] KeysFailure),
     #[error("no answer in time")]
@@ -109,7 +112,7 @@ impl Presence {
                     self.view.set_present(true);
                     self.ttl / 2
                 }
-                Err(error @ PresenceError::DuplicateId { .. }) => {
+                Err(error @ (PresenceError::DuplicateId { .. } | PresenceError::OldMember(_))) => {
                     tracing::error!(why = %error, "not part of the cluster");
                     self.view.set_present(false);
                     id_backoff.next_wait()
@@ -162,6 +165,11 @@ impl Presence {
     }
 
     async fn register(&mut self) -> Result<(), PresenceError> {
+        if !self.registered && !self.me.features.arch.is_default() {
+            let obstacle = boards::obstacle(&*self.registry.keys(), self.registry.paths()).await?;
+            obstacle.map_or(Ok(()), Err)?;
+        }
+
         let vitals = self.vitals.as_ref().map(|(vitals, _)| vitals.clone());
         let copies = self.copies.borrow_and_update().clone();
         self.registry.save_room(&self.me, vitals, copies, self.ttl).await?;

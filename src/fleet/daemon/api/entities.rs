@@ -64,6 +64,7 @@ pub(super) fn machine(cluster: &Cluster, machine: &MachineObject) -> api::Machin
         id: machine.id.clone(),
         primary_ip: machine.public_ip.clone(),
         metadata: machine.metadata.clone(),
+        arch: machine.features.arch,
         is_worker: machine.features.worker,
         reports_data: cluster.catalog().report(&machine.id).is_some(),
         takes_calls: machine.features.calls,

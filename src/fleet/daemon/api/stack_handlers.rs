@@ -56,11 +56,18 @@ impl ApiHandler {
 
     pub(super) async fn pin_image(&self, name: &str, request: &ApiRequest) -> HandlerResult {
         let name = UnitName::parse(name)?;
-        let PinRequest { essence, pin } = decode_small(request)?;
+        let PinRequest { essence, mut pin } = decode_small(request)?;
         if !pin.reference.is_empty() && image::digest_of(&pin.reference).is_none() {
             return Err(bad_request("the reference is not `REPOSITORY@sha256:DIGITS`"));
         }
 
+        // A rollback, a restore and an older client know less of the same image.
+        self.view().read(|cluster| {
+            let known = cluster.services().image(&name, essence);
+            if let Some(known) = known.filter(|known| known.reference == pin.reference) {
+                pin.variants.extend(&known.variants);
+            }
+        });
         with_retries(|| self.registry().set_image(name.as_str(), essence, Some(&pin))).await?;
         Ok(ApiResponse::empty(204))
     }

@@ -1,30 +1,24 @@
-//! The process that holds the table, and its requests. fleetd itself may not change the network.
-//!
-//! A request is a line, with the address of a container that is about to start or without one. The keeper loads the
-//! policy of the file, and answers with an empty line or with the cause of a failure.
+//! The process that holds the table, and answers the requests of fleetd.
 
 use std::io;
 use std::net::Ipv4Addr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
 
 use crate::daemon::isolation::kernel::{Table, run};
 use crate::daemon::isolation::policy::Policy;
+use crate::daemon::isolation::request::read_line;
 use base::exit::chain;
 use base::host::Host;
-use base::net::{Address, Incoming, Io, Net};
+use base::net::Incoming;
 use fleet_api::wire::isolation::BRIDGE;
 
-/// Timeout for an answer. The keeper takes one request at a time.
-const ANSWER_TIMEOUT: Duration = Duration::from_mins(2);
 /// Timeout for the line of a client that has connected.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longest request or answer, in bytes.
-const LINE_BYTES_MAX: u64 = 4 << 10;
 /// Chain of iptables that Docker leaves to others, and enters before it separates its bridges.
 const DOCKER_USER: &str = "DOCKER-USER";
 
@@ -42,30 +36,6 @@ pub enum KeeperError {
     Connections(#[source] io::Error),
     #[error("cannot let the packets pass Docker's rules")]
     Docker(#[source] io::Error),
-}
-
-/// Returns the keeper's socket below `/run`. A machine without it cannot isolate.
-pub fn socket(run: &Path) -> PathBuf {
-    run.join("fleet-isolation.sock")
-}
-
-/// Waits until the kernel has the present policy, and is ready for a container that is `starting`.
-pub async fn ask(net: &dyn Net, run: &Path, starting: Option<Ipv4Addr>) -> io::Result<()> {
-    let exchange = async {
-        let mut io = net.connect(&Address::Unix(socket(run))).await?;
-        let address = starting.map_or_default(|address| address.to_string());
-        io.write_all(format!("{address}\n").as_bytes()).await?;
-        read_line(&mut io).await
-    };
-
-    let answer = timeout(ANSWER_TIMEOUT, exchange).await??;
-    if answer.is_empty() { Ok(()) } else { Err(io::Error::other(answer)) }
-}
-
-async fn read_line(io: &mut Box<dyn Io>) -> io::Result<String> {
-    let mut line = String::new();
-    BufReader::new(io.take(LINE_BYTES_MAX)).read_line(&mut line).await?;
-    line.strip_suffix('\n').map(str::to_owned).ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }
 
 #[derive(Debug)]

@@ -13,12 +13,15 @@
 //! **Not here:** the networks of a Compose file (`stacks`), and the steady addresses (`services`).
 
 pub mod bridge;
+#[cfg(target_os = "linux")]
 pub mod keeper;
+#[cfg(target_os = "linux")]
 pub mod kernel;
 pub mod ledger;
 pub mod networks;
 pub mod policy;
 pub mod range;
+pub mod request;
 pub mod rules;
 #[cfg(test)]
 mod tests;

@@ -10,9 +10,9 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::daemon::isolation::keeper;
 use crate::daemon::isolation::ledger::Ledger;
 use crate::daemon::isolation::policy::{Claim, Policy, Ranges, leased_addresses};
+use crate::daemon::isolation::request;
 use crate::daemon::job::Unit;
 use crate::daemon::services::directory::Directory;
 use base::backoff::Backoff;
@@ -214,7 +214,7 @@ impl Networks {
     /// Tells the keeper of each change of the file. The first request starts it.
     async fn keep_rules(&self, net: &dyn Net) {
         loop {
-            match keeper::ask(net, &self.run, None).await {
+            match request::ask(net, &self.run, None).await {
                 Ok(()) => self.saved.notified().await,
                 Err(why) => {
                     tracing::warn!(%why, "the rules of isolated containers are not current; retrying");

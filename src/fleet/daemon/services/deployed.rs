@@ -157,9 +157,14 @@ impl Services {
         named.filter(move |service| service.latest().and_then(|unit| unit.stack()) == Some(stack))
     }
 
-    /// Returns the image of a version, also before its first deploy.
-    pub fn recorded_image(&self, template: &Unit) -> Option<&Pin> {
-        self.0.get(template.name.as_str())?.images.get(&template.essence)
+    /// Returns the image of a version or of one of its instances, also before its first deploy.
+    pub fn recorded_image(&self, unit: &Unit) -> Option<&Pin> {
+        self.image(unit.name.template().as_ref().unwrap_or(&unit.name), unit.essence)
+    }
+
+    /// Returns the image that is recorded for an essence of a unit.
+    pub fn image(&self, name: &UnitName, essence: UnitHash) -> Option<&Pin> {
+        self.0.get(name.as_str())?.images.get(&essence)
     }
 
     /// Returns the service that keeps this instance.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::daemon::cluster::Cluster;
 use crate::daemon::engine::orders::Order;
+use crate::daemon::placements::suits_cpu;
 use crate::daemon::services::Service;
 use crate::daemon::services::rollout::edit;
 use crate::daemon::services::survey::global_instances;
@@ -38,7 +39,8 @@ pub fn next(
     let suits = |id: &&String| {
         let machine = &cluster.machines()[*id];
         machine.room.is_some()
-            && (next.requirements.unmet_metadata(&machine.metadata).is_none()
+            && ((next.requirements.unmet_metadata(&machine.metadata).is_none()
+                && suits_cpu(cluster, next, machine).is_ok())
                 || members.binary_search_by(|member| member.machine.cmp(id)).is_ok())
     };
     if rollout.is_returning {

@@ -11,6 +11,7 @@ use crate::daemon::services::releases::{self, Direction, Intent, Release};
 use crate::daemon::services::survey;
 use fleet_api::wire::copies::Newest;
 use fleet_api::wire::data::Home;
+use fleet_api::wire::image::Pin;
 use fleet_api::wire::registry::{JobObject, UnitObject};
 use fleet_api::wire::service_api::Trial;
 use fleet_api::wire::{JobState, Key, UnitName};
@@ -27,6 +28,12 @@ pub fn run(mut cluster: Cluster, trial: &Trial, units: &[Arc<Unit>]) -> Result<(
         remove_instances(&mut cluster, &name);
         cluster.assume(&Key::JobObject(name.to_string()), None);
         cluster.assume(&Key::Service(name.to_string()), None);
+    }
+
+    for unit in units {
+        let Some(variants) = trial.variants.get(unit.name.as_str()).cloned() else { continue };
+        let key = Key::Image { unit: unit.name.to_string(), essence: unit.essence };
+        cluster.assume_json(&key, &Pin { variants, ..Pin::default() });
     }
 
     settle(&mut cluster, homes)?;

@@ -8,12 +8,10 @@ use std::process::Stdio;
 
 use tokio::process::{Child, Command};
 
+use base::board::Board;
 use base::exit::Hint;
 use fleet_api::wire::built::{ALGORITHM, is_digest};
 use stacks::compose::Build;
-
-/// Platform of all machines.
-const PLATFORM: &str = "linux/amd64";
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum BuildError {
@@ -27,8 +25,10 @@ pub(super) enum BuildError {
     NoDigest(&'static str),
     #[error("{0} does not have the image that it has built")]
     NotLoaded(&'static str),
-    #[error("the image is for {0}, and the machines are {PLATFORM}")]
-    Platform(String),
+    #[error("the image is for {found}, and not for {wanted}")]
+    Platform { found: String, wanted: String },
+    #[error("it is for {0}, which no machine has")]
+    NoMachine(Board),
 }
 
 impl Hint for BuildError {
@@ -40,10 +40,10 @@ impl Hint for BuildError {
             Self::NotLoaded(_) => Some(
                 "choose a builder that loads its result, as by `BUILDX_BUILDER=default`".to_owned(),
             ),
-            Self::Platform(_) => Some(
-                "remove `platform` from the service, and from each `FROM` of its Dockerfile"
-                    .to_owned(),
-            ),
+            Self::Platform { .. } => {
+                Some("remove the platform from each `FROM` of its Dockerfile".to_owned())
+            }
+            Self::NoMachine(_) => Some("remove `platform` from the service".to_owned()),
             Self::NoProgram | Self::Start(..) | Self::Failed(..) | Self::NoDigest(_) => None,
         }
     }
@@ -61,13 +61,15 @@ impl<'a> Built<'a> {
     /// With `pulls`, the registries are asked for newer base images.
     pub(super) async fn make(
         program: &'static str,
-        Build { repository, arguments, variables }: &'a Build,
+        Build { repository, arguments, variables, .. }: &'a Build,
+        platform: &str,
         pulls: bool,
     ) -> Result<Self, BuildError> {
         // The usual tag may be that of an earlier build, or of one that runs at the same time.
         let own = format!("{repository}:build-{}", hex::encode(base::random::secret::<4>()));
-        let words =
-            ["build", "-t", repository, "-t", &own].into_iter().chain(pulls.then_some("--pull"));
+        let words = ["build", "-t", repository, "-t", &own, "--platform", platform]
+            .into_iter()
+            .chain(pulls.then_some("--pull"));
         // Podman's default is the format of OCI, which has neither `HEALTHCHECK` nor `SHELL`.
         let format = if program == "podman" { &["--format", "docker"][..] } else { &[] };
         let words = words.chain(format.iter().copied());
@@ -79,10 +81,14 @@ impl<'a> Built<'a> {
         let inspect = ["image", "inspect", "--format", "{{.Id}} {{.Os}}/{{.Architecture}}", &own];
         let said = run(program, &inspect).await.or(Err(BuildError::NotLoaded(program)))?;
         run(program, &["rmi", &own]).await.ok();
-        match said.trim().split_once(' ').unwrap_or_default() {
-            (id, PLATFORM | "linux/386") => Ok(Self { program, repository, id: id.to_owned() }),
-            (_, other) => Err(BuildError::Platform(other.to_owned())),
+        let (id, found) = said.trim().split_once(' ').unwrap_or_default();
+        if Board::of_platform(found) != Board::of_platform(platform) {
+            return Err(BuildError::Platform {
+                found: found.to_owned(),
+                wanted: platform.to_owned(),
+            });
         }
+        Ok(Self { program, repository, id: id.to_owned() })
     }
 
     /// Pushes it to the registry in its name. Returns its digest.

@@ -14,12 +14,14 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use crate::session::{CommandResult, Session};
+use base::board::Board;
 use base::exit::chain;
-use builder::Built;
+use builder::{BuildError, Built};
 use fleet_api::wire::backups::size;
 use fleet_api::wire::built::{self, ALGORITHM};
 use rpc::calls::Caller;
 use rpc::wire::calls::Topic;
+use stacks::boards::BuildBoards;
 use stacks::cluster::Vault;
 use stacks::compose::Build;
 use upload::{Tally, Upload, UploadError};
@@ -37,7 +39,14 @@ pub(crate) struct Order<'a> {
     pub(crate) deployed: Option<&'a str>,
 }
 
-/// Returns `true` if one image serves two builds. A registry needs each under its own name.
+impl Order<'_> {
+    /// Returns the value of `--platform`. This computer may have another CPU than the cluster.
+    fn platform(&self, boards: &BuildBoards) -> String {
+        self.build.platform.clone().unwrap_or_else(|| format!("linux/{}", boards.usual(self.key)))
+    }
+}
+
+/// Returns `true` if one image serves two builds for the same platform. A registry needs each under its own name.
 fn is_same(one: &Build, other: &Build) -> bool {
     (&one.arguments, &one.variables) == (&other.arguments, &other.variables)
         && built::is_own(&one.repository)
@@ -49,6 +58,7 @@ impl Session {
     pub(crate) async fn build(
         &mut self,
         orders: Vec<Order<'_>>,
+        boards: &BuildBoards,
         pulls: bool,
     ) -> CommandResult<BTreeMap<String, String>> {
         let caller = self.vault.as_ref().map(Vault::caller);
@@ -61,15 +71,24 @@ impl Session {
                      hint: use a context, or push the image to a registry by `--registry HOST/PREFIX`"
                 )));
             }
-            if let Some((_, image)) = all.iter().find(|(other, _)| is_same(build, other.build)) {
+            let platform = order.platform(boards);
+            let serves = |other: &Order<'_>| {
+                is_same(build, other.build) && other.platform(boards) == platform
+            };
+            if let Some((_, image)) = all.iter().find(|(other, _)| serves(other)) {
                 all.push((order, image.clone()));
                 continue;
             }
 
             self.output.line(format_args!("Building {key}"));
-            let image = async { Built::make(builder::choose().await?, build, pulls).await }.await;
-            let image =
-                image.map_err(|error| self.failed(&format!("Error building {key}"), &error))?;
+            let image = async {
+                let board = Board::of_platform(&platform).unwrap_or_default();
+                boards.present.contains(&board).ok_or(BuildError::NoMachine(board))?;
+                Built::make(builder::choose().await?, build, &platform, pulls).await
+            };
+            let image = image
+                .await
+                .map_err(|error| self.failed(&format!("Error building {key}"), &error))?;
             all.push((order, image));
         }
 

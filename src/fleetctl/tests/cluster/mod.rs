@@ -9,6 +9,7 @@ use futures_util::FutureExt as _;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use base::board::Board;
 use base::clock::{Timestamp, TokioClock};
 use base::host::conditions::Conditions;
 use base::http::client::{HttpClient, Request};
@@ -32,6 +33,7 @@ use store::memory_keys::MemoryKeys;
 
 mod api;
 mod batches;
+mod boards;
 mod busy;
 mod commands;
 mod copies;
@@ -69,12 +71,19 @@ struct Cluster {
     keys: Arc<MemoryKeys>,
     checks: Arc<services::Checks>,
     clock: Arc<TokioClock>,
+    /// Boards of the machines that start from now on, by their ids.
+    boards: BTreeMap<String, Board>,
 }
 
 impl Cluster {
     fn new() -> Self {
         let clock = Arc::new(TokioClock::starting_at(Timestamp::from_secs(1_000_000)));
-        Self { keys: Arc::new(MemoryKeys::new(clock.clone())), checks: Arc::default(), clock }
+        Self {
+            keys: Arc::new(MemoryKeys::new(clock.clone())),
+            checks: Arc::default(),
+            clock,
+            boards: BTreeMap::new(),
+        }
     }
 
     /// Returns all keys of the registry.
@@ -130,6 +139,7 @@ impl Cluster {
             conditions: conditions.subscribe(),
             vitals: vitals.subscribe(),
             boot_id: "boot".to_owned(),
+            board: self.boards.get(id).copied().unwrap_or_default(),
             room: Resources { memory: 1 << 30, milli_cpus: 2_000 },
             checker: self.checks.clone(),
             clock: self.clock.clone(),

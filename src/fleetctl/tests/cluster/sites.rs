@@ -95,6 +95,11 @@ pub(super) struct Sites {
 
 impl Sites {
     pub(super) async fn new(count: usize) -> Self {
+        Self::of_boards(&vec![Board::Amd64; count]).await
+    }
+
+    pub(super) async fn of_boards(boards: &[Board]) -> Self {
+        let count = boards.len();
         let site = |number| Site {
             id: format!("m{number}"),
             node: None,
@@ -111,6 +116,8 @@ impl Sites {
             errands: Mutex::default(),
         };
 
+        sites.cluster.boards =
+            sites.all.iter().map(|site| site.id.clone()).zip(boards.iter().copied()).collect();
         (0..count).for_each(|at| sites.boot(at, &[]));
         sites.pass(5).await;
         sites
@@ -124,7 +131,7 @@ impl Sites {
             folder.create().unwrap();
             site.survey(&folder);
             if site.can_isolate {
-                std::fs::write(isolation::keeper::socket(run), "").unwrap();
+                std::fs::write(isolation::request::socket(run), "").unwrap();
             }
         });
         site.node = Some(node);
@@ -284,7 +291,8 @@ impl Sites {
         }
     }
 
-    /// Ends a job that prepares a deploy, as Docker would. The image `db:volume` has a `VOLUME`.
+    /// Ends a job that prepares a deploy, as Docker would. The image `db:volume` has a `VOLUME`. That with the
+    /// digit `d` is an index of amd64 alone, and those with `e` and `f` are single images for amd64 and arm64.
     fn answer(&self, site: &Site, node: &Node, unit: &str) {
         let file = file_of(node, unit);
         let line = file.values("Service", "ExecStart").next().unwrap();
@@ -303,15 +311,29 @@ impl Sites {
             _ => ("", Some('0')),
         };
         let volumes = if name == "db:volume" { r#"{"/var/lib/db":{}}"# } else { "null" };
-        let output = digit.map_or("manifest unknown".to_owned(), |digit| {
-            format!("digests=[\"db@sha256:{}\"]\nvolumes={volumes}", digit.to_string().repeat(64))
-        });
+        let board = node.context.board;
+        let architecture = match digit {
+            Some('d' | 'e') => Board::Amd64,
+            Some('f') => Board::Arm64,
+            _ => board,
+        };
+        let output = match digit {
+            None => Err("manifest unknown".to_owned()),
+            Some('d') if architecture != board => {
+                Err(format!("no matching manifest for linux/{board}"))
+            }
+            Some(digit) => Ok(format!(
+                "cpu={}\ndigests=[\"db@sha256:{}\"]\narchitecture={architecture}\nvolumes={volumes}",
+                board.cpu(),
+                digit.to_string().repeat(64)
+            )),
+        };
 
         let folder = node.context.run_folder.join("fleet/output");
         std::fs::create_dir_all(&folder).unwrap();
-        std::fs::write(folder.join(unit), output).unwrap();
         let (active, sub) =
-            if digit.is_some() { ("inactive", "dead") } else { ("failed", "failed") };
+            if output.is_ok() { ("inactive", "dead") } else { ("failed", "failed") };
+        std::fs::write(folder.join(unit), output.unwrap_or_else(|why| why)).unwrap();
         node.systemd.set_state(&UnitName::parse(unit).unwrap(), active, sub);
     }
 

@@ -241,7 +241,7 @@ fn built_image_is_named_by_its_digest_wherever_it_is_used() {
             .all(|text| text.contains(" r/p/shop-a@sha256:1\n") && !text.contains("-v"))
     );
     let build = stack.services[0].build.as_ref().unwrap();
-    assert_eq!(build.arguments.join(" "), "--platform linux/amd64 --build-arg V=1 /shop/app");
+    assert_eq!(build.arguments.join(" "), "--build-arg V=1 /shop/app");
 }
 
 #[test]
@@ -257,7 +257,7 @@ fn build_needs_no_registry_and_is_not_dropped_by_a_slip() {
         (&*service.image, &*build.variables["PIP"].0),
         ("127.0.0.1:2385/shop-a", &b"hidden"[..])
     );
-    assert_eq!(build.arguments.join(" "), "--secret id=pip,env=PIP --platform linux/amd64 /shop");
+    assert_eq!(build.arguments.join(" "), "--secret id=pip,env=PIP /shop");
 
     let deployed = [(service.unit.to_string(), service.file.clone())].into();
     let refusals = stack_of(Known { deployed, ..Known::default() }, &files).notes.refusals;
