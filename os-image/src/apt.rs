@@ -2,11 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
+use base::board::Board;
 use base::sha256::Sha256;
 
 use crate::SOURCES;
 use crate::files::{self, FileError};
-use crate::initrd::lines;
+use crate::list::lines;
 use crate::lock::Locked;
 use crate::tools::{self, ToolError};
 
@@ -25,7 +26,7 @@ pub enum AptError {
 /// Unpacks the packages of a list into `root`, with those that they need and the tree lacks. `sources` is a
 /// file with the package sources. Returns the packages.
 pub(crate) fn unpack(
-    list: &str,
+    (list, board): (&str, Board),
     tree: &Path,
     sources: &Path,
     root: &Path,
@@ -33,7 +34,7 @@ pub(crate) fn unpack(
     let apt = root.with_extension("apt");
     files::folder(root)?;
     let mut locked = Vec::new();
-    for package in fetch(list, tree, sources, &apt)? {
+    for package in fetch((list, board), tree, sources, &apt)? {
         tools::run("dpkg-deb", [Path::new("-x"), &package, root])?;
         locked.push(describe(&package)?);
     }
@@ -51,7 +52,12 @@ fn describe(package: &Path) -> Result<(String, Locked), AptError> {
 }
 
 /// Fetches the packages that the tree lacks, and returns their paths.
-fn fetch(list: &str, tree: &Path, sources: &Path, apt: &Path) -> Result<Vec<PathBuf>, AptError> {
+fn fetch(
+    (list, board): (&str, Board),
+    tree: &Path,
+    sources: &Path,
+    apt: &Path,
+) -> Result<Vec<PathBuf>, AptError> {
     for folder in ["lists/partial", "cache/archives/partial"] {
         files::folder(&apt.join(folder))?;
     }
@@ -63,13 +69,14 @@ fn fetch(list: &str, tree: &Path, sources: &Path, apt: &Path) -> Result<Vec<Path
         ("Dir::Etc::sourcelist", sources.to_owned()),
     ];
     let options = options.map(|(name, path)| format!("--option={name}={}", path.display()));
+    let boards = ["Architecture", "Architectures"].map(|it| format!("--option=APT::{it}={board}"));
     let config = Path::new(SOURCES).join(CONFIG);
     let run = |words: &[&str]| {
-        let words = options.iter().map(String::as_str).chain(words.iter().copied());
+        let words = options.iter().chain(&boards).map(String::as_str).chain(words.iter().copied());
         tools::run_with("apt-get", words, &[("APT_CONFIG", &config)])
     };
     run(&["-q", "update"])?;
-    run(&[&["-q", "-y", "--download-only", "install"], &lines(list)[..]].concat())?;
+    run(&[&["-q", "-y", "--download-only", "install"], &lines(list, board)[..]].concat())?;
 
     let archives = apt.join("cache/archives");
     let names = files::names(&archives)?;
@@ -86,7 +93,7 @@ mod tests {
     /// Script that makes an archive with one package in the directory `$0`, and the config of a host with another release.
     const ARCHIVE: &str = r#"
 cd "$0"; mkdir -p one/DEBIAN one/usr tree/var/lib/dpkg host/apt.conf.d; touch one/usr/file tree/var/lib/dpkg/status
-printf '%s\n' 'Package: one' 'Version: 1' 'Architecture: all' 'Maintainer: lab' 'Description: one' > one/DEBIAN/control
+printf '%s\n' 'Package: one' 'Version: 1' 'Architecture: arm64' 'Maintainer: lab' 'Description: one' > one/DEBIAN/control
 chmod -R go=rX one; dpkg-deb --build one
 printf 'Filename: one.deb\nSize: %s\nSHA256: %.64s\n' $(wc -c < one.deb) "$(sha256sum one.deb)" | cat one/DEBIAN/control - > Packages
 echo "deb [trusted=yes] copy:$PWD ./" > sources.list
@@ -100,7 +107,7 @@ echo 'APT::Update::Pre-Invoke { "false"; };' > host/apt.conf.d/hook
     fn config_of_the_host_has_no_effect() {
         if let Some(place) = std::env::var_os(PLACE).map(PathBuf::from) {
             let [tree, sources, root] = ["tree", "sources.list", "root"].map(|it| place.join(it));
-            unpack("one", &tree, &sources, &root).unwrap();
+            unpack(("one", Board::Arm64), &tree, &sources, &root).unwrap();
             return;
         }
         let place = tempfile::tempdir().unwrap();

@@ -1,12 +1,14 @@
-//! Builder of the program's Debian package: `corebox_VERSION_amd64.deb`.
+//! Builder of the program's Debian package: `corebox_VERSION_BOARD.deb`.
 //!
 //! ```text
 //! corebox ─ applets, man pages, completions ─┐
-//! rootfs/ ─ units of etcd and fleet ─────────┼─ dpkg-deb ─ corebox_VERSION_amd64.deb
+//! rootfs/ ─ units of etcd and fleet ─────────┼─ dpkg-deb ─ corebox_VERSION_BOARD.deb
 //! debian/ ─ drop-ins, control, scripts ──────┘
 //! ```
 
 use std::path::{Path, PathBuf};
+
+use base::board::Board;
 
 use crate::files::{self, FileError};
 use crate::filesystems::Compression;
@@ -59,9 +61,9 @@ pub fn build(
     compression: Compression,
     progress: &Progress,
 ) -> Result<PathBuf, PackageError> {
-    program::check_static(corebox)?;
+    let board = program::check_static(corebox)?;
     let version = debian_version(version);
-    let package = out.join(format!("corebox_{version}_amd64.deb"));
+    let package = out.join(format!("corebox_{version}_{board}.deb"));
     let root = out.join("package");
     files::remove(&root)?;
     files::folder(out)?;
@@ -71,8 +73,8 @@ pub fn build(
     progress.step(
         "package: corebox, its pages and units joined by dpkg-deb",
         || -> Result<(), PackageError> {
-            assemble(corebox, &root)?;
-            describe(&version, &root)?;
+            assemble(corebox, board, &root)?;
+            describe(&version, board, &root)?;
             let method = match compression {
                 Compression::Small => "-Zxz",
                 Compression::Fast => "-Znone",
@@ -94,14 +96,14 @@ fn debian_version(version: &str) -> String {
 }
 
 /// Collects the files that the package installs.
-fn assemble(corebox: &Path, root: &Path) -> Result<(), PackageError> {
+fn assemble(corebox: &Path, board: Board, root: &Path) -> Result<(), PackageError> {
     let sources = Path::new(SOURCES);
     files::overlay(&sources.join("debian/rootfs"), root)?;
     for unit in UNITS {
         let path = Path::new(UNIT_FOLDER).join(unit);
         files::copy(&sources.join("rootfs").join(&path), &root.join(&path), 0o644)?;
     }
-    usr::add_program(corebox, &root.join("usr/bin"))?;
+    usr::add_program((corebox, board), &root.join("usr/bin"))?;
     let changes = root.join("usr/share/doc/corebox/changelog");
     files::copy(&sources.join("../CHANGELOG.md"), &changes, 0o644)?;
     let mut pages = vec![changes];
@@ -144,12 +146,15 @@ fn completion_path(name: &str) -> String {
 }
 
 /// Adds the control files of the package.
-fn describe(version: &str, root: &Path) -> Result<(), PackageError> {
+fn describe(version: &str, board: Board, root: &Path) -> Result<(), PackageError> {
     // The permissions must not depend on the umask of the build.
     tools::run("chmod", ["-R".as_ref(), "u=rwX,go=rX".as_ref(), root.as_os_str()])?;
     let sizes = tools::run("du", ["-sk".as_ref(), root.as_os_str()])?;
     let kibibytes = sizes.split_ascii_whitespace().next().unwrap_or_default();
-    let control = CONTROL.replace("VERSION", version).replace("KIBIBYTES", kibibytes);
+    let control = CONTROL
+        .replace("BOARD", board.name())
+        .replace("VERSION", version)
+        .replace("KIBIBYTES", kibibytes);
     let folder = root.join("DEBIAN");
     files::write(&folder.join("control"), control)?;
     files::write(&folder.join("conffiles"), CONFFILES)?;

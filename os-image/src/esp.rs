@@ -4,6 +4,7 @@ use std::fs::File;
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
+use base::board::Board;
 use update::wire::boot_files::{GRUB_RECORD, TriedKernel};
 
 use crate::files::{self, FileError};
@@ -36,6 +37,7 @@ pub enum EspError {
 /// Content of the partition.
 #[derive(Debug)]
 pub struct Contents<'a> {
+    pub board: Board,
     /// Path of systemd-boot.
     pub loader: &'a Path,
     /// Path of the kernel image.
@@ -68,9 +70,10 @@ pub fn make(
     }
     let name = format!("EFI/Linux/{}", contents.uki_name);
     let loader = files::read(contents.loader)?;
+    let cpu = contents.board.uefi_name();
     let copies: [(&[u8], &str); 6] = [
-        (&loader, "EFI/BOOT/BOOTX64.EFI"),
-        (&loader, "EFI/systemd/systemd-bootx64.efi"),
+        (&loader, &format!("EFI/BOOT/BOOT{}.EFI", cpu.to_uppercase())),
+        (&loader, &format!("EFI/systemd/systemd-boot{cpu}.efi")),
         (LOADER_CONF.as_bytes(), "loader/loader.conf"),
         (DISK_SCRIPT.as_bytes(), "grub/grub.cfg"),
         (&TriedKernel::none(), GRUB_RECORD),

@@ -8,11 +8,13 @@
 
 use std::path::Path;
 
+use base::board::Board;
+
 use crate::apt::{self, AptError};
 use crate::files::{self, FileError};
 use crate::filesystems::{self, Compression, FilesystemError};
-use crate::initrd::lines;
 use crate::licenses;
+use crate::list::lines;
 use crate::lock::Locked;
 
 pub(crate) const PACKAGES: &str = include_str!("../extensions/docker/packages.list");
@@ -47,16 +49,16 @@ pub enum ExtensionError {
 /// Builds the extension for a tree from the package sources in a file. Returns its packages, and keeps their
 /// copyright files in a directory.
 pub(crate) fn build(
-    tree: &Path,
+    (tree, board): (&Path, Board),
     sources: &Path,
     out: &Path,
     copyrights: &Path,
 ) -> Result<Vec<(String, Locked)>, ExtensionError> {
     let scratch = out.with_extension("scratch");
     let root = scratch.join("root");
-    let locked = apt::unpack(PACKAGES, tree, sources, &root)?;
+    let locked = apt::unpack((PACKAGES, board), tree, sources, &root)?;
     licenses::keep(&root, copyrights)?;
-    keep_usr(&root)?;
+    keep_usr(&root, board)?;
     files::write(&root.join(RELEASE), "ID=_any\n")?;
     filesystems::compressed(&root, out, Compression::Small)?;
     files::remove(&scratch)?;
@@ -78,11 +80,11 @@ pub(crate) fn placeholder(version: &str, scratch: &Path, out: &Path) -> Result<(
 }
 
 /// Reduces unpacked packages to the needed parts below `/usr`.
-fn keep_usr(root: &Path) -> Result<(), FileError> {
+fn keep_usr(root: &Path, board: Board) -> Result<(), FileError> {
     for name in files::names(root)?.iter().filter(|name| *name != "usr") {
         files::remove(&root.join(name))?;
     }
-    for path in lines(DROPPED) {
+    for path in lines(DROPPED, board) {
         files::remove(&root.join(path))?;
     }
     for name in IPTABLES {

@@ -10,10 +10,8 @@ use std::path::{Path, PathBuf};
 
 use crate::files::{self, FileError};
 use crate::layout::{Partition, SECTOR_BYTES};
-use crate::tools::{self, ToolError};
+use crate::tools::ToolError;
 use crate::tree::Tree;
-
-pub(crate) const PACKAGES: &str = include_str!("../grub/packages.list");
 
 /// Script on the EFI system partition.
 pub(crate) const DISK_SCRIPT: &str = include_str!("../grub/disk.cfg");
@@ -45,25 +43,21 @@ pub enum GrubError {
 
 /// Returns the directory with GRUB's files for a platform, such as `i386-pc`.
 pub(crate) fn folder(tree: &Tree, platform: &str) -> PathBuf {
-    tree.grub.join("usr/lib/grub").join(platform)
+    tree.loaders.join("usr/lib/grub").join(platform)
 }
 
 /// Links a core in a format such as `i386-pc`. `words` are further options and modules.
 pub(crate) fn link(tree: &Tree, format: &str, words: &str, out: &Path) -> Result<(), ToolError> {
-    // The program needs the libraries of its own Debian release.
-    let [system, own] = [&tree.root, &tree.grub].map(|root| root.join("usr/lib/x86_64-linux-gnu"));
-    let libraries = format!("{}:{}", system.display(), own.display());
-    let program = tree.grub.join("usr/bin/grub-mkimage");
+    let program = tree.loaders.join("usr/bin/grub-mkimage");
     let folder = folder(tree, format.trim_end_matches("-eltorito"));
     let arguments = [
+        program.display().to_string(),
         format!("--directory={}", folder.display()),
         format!("--format={format}"),
         format!("--output={}", out.display()),
     ];
-    let head = ["--library-path".to_owned(), libraries, program.display().to_string()];
     let words = words.split(' ').chain(MODULES.split(' ')).map(str::to_owned);
-    let loader = system.join("ld-linux-x86-64.so.2").display().to_string();
-    tools::run(&loader, head.into_iter().chain(arguments).chain(words)).map(drop)
+    tree.run_linked(arguments.into_iter().chain(words)).map(drop)
 }
 
 /// Writes GRUB to the first sector of a disk, and to its partition.

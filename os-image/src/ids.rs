@@ -2,7 +2,9 @@
 
 use std::ops::Range;
 
-use crate::initrd::lines;
+use base::board::Board;
+
+use crate::list::lines;
 
 /// Users and groups with their ids.
 pub(crate) const PINNED: &str = include_str!("../ids.list");
@@ -12,7 +14,7 @@ const DYNAMIC: Range<u32> = 100..1000;
 
 /// Returns the first user or group of the two tables whose id is neither fixed nor pinned.
 pub(crate) fn unpinned(passwd: &str, group: &str) -> Option<String> {
-    let pinned = lines(PINNED);
+    let pinned = lines(PINNED, Board::default());
     let check = |table: &str, kind: &str, noun: &str| {
         table.lines().find_map(|row| {
             let mut fields = row.split(':');

@@ -5,10 +5,10 @@ use std::fs::File;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
+use base::board::Board;
 use base::image::RootHash;
 use clap::ValueEnum;
 use update::wire::age::PACKAGES_DATE;
-use update::wire::feed::BOARD;
 use update::wire::omaha::APP_ID;
 
 use crate::files::{self, FileError};
@@ -25,6 +25,9 @@ use crate::{
 
 /// Generation of the system: the number of installations on the disk.
 const GENERATION: u32 = 1;
+
+/// Directory of systemd's boot loader and stub in the tree.
+const EFI_PROGRAMS: &str = "usr/lib/systemd/boot/efi";
 
 /// Variant of the image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -45,8 +48,13 @@ impl Flavour {
 
     /// Returns the kernel options. The last console is that of programs. The lab adds options for an emulator, on
     /// the CPU of `cpuinfo`: an accurate clock, and programs at fixed addresses, which are translated only once.
-    fn kernel_options(self, cpuinfo: &str) -> String {
+    fn kernel_options(self, board: Board, cpuinfo: &str) -> String {
         const EMULATED: &str = " no_timer_check norandmaps";
+        if board == Board::Arm64 {
+            // Its firmware names the serial port, and its clock needs no help.
+            return format!("panic=1 quiet{}", if self == Self::Lab { " norandmaps" } else { "" });
+        }
+
         let clock = match (self, counter_khz(cpuinfo)) {
             // A guest reads the counter of its host, but on a busy host it measures a wrong frequency.
             (Self::Lab, Some(khz)) => format!(" tsc=reliable tsc_early_khz={khz}{EMULATED}"),
@@ -171,6 +179,7 @@ pub enum BuildError {
 
 /// State of one build.
 struct Build<'a> {
+    board: Board,
     request: &'a Request,
     progress: &'a Progress,
     layout: Layout,
@@ -189,18 +198,18 @@ pub fn os_version() -> String {
     format!("{version}.{}", history::count())
 }
 
-/// Writes the packages that the archive serves into `packages.lock`.
-pub fn renew_lock(tree_cache: &Path, progress: &Progress) -> Result<(), BuildError> {
+/// Writes the packages that the archive serves into the tracked lock of a board.
+pub fn renew_lock(tree_cache: &Path, board: Board, progress: &Progress) -> Result<(), BuildError> {
     tools::check()?;
     let _reserved = tree::reserve(tree_cache, progress)?;
-    let tracked = lock::tracked()?;
-    let served = tree::fetch(tree_cache, progress)?.lock;
+    let tracked = lock::tracked(board)?;
+    let served = tree::fetch(tree_cache, board, progress)?.lock;
     let changes = served.changes_since(&tracked);
     for change in &changes {
         progress.say(&format!("  {change}"));
     }
-    files::write(&lock::tracked_path(), served.to_string())?;
-    let path = lock::tracked_path();
+    let path = lock::tracked_path(board);
+    files::write(&path, served.to_string())?;
     progress.say(&format!("{}: {} packages changed", path.display(), changes.len()));
     Ok(())
 }
@@ -208,19 +217,22 @@ pub fn renew_lock(tree_cache: &Path, progress: &Progress) -> Result<(), BuildErr
 /// Builds the image and the files beside it.
 pub fn build(request: &Request, progress: &Progress) -> Result<(), BuildError> {
     tools::check()?;
-    program::check_static(&request.corebox)?;
-    program::check_static(&request.init)?;
+    let board = program::check_static(&request.corebox)?;
+    if program::check_static(&request.init)? != board {
+        return Err(program::ProgramError::Board(request.init.clone()).into());
+    }
+
     let _reserved = tree::reserve(&request.tree_cache, progress)?;
     let scratch = request.out.join("scratch");
     files::remove(&scratch)?;
     files::private_folder(&scratch)?;
     let keys = update_key::public(&request.update_key, &request.trust)?;
-    let build = Build { request, progress, layout: layout::plan()?, scratch, keys };
+    let build = Build { board, request, progress, layout: layout::plan(board)?, scratch, keys };
     let tree = build.packages()?;
     let hash = build.usr(&tree)?;
     let (modules, init) = (build.kernel(&tree)?, build.init()?);
     let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    let options = request.flavour.kernel_options(&cpuinfo);
+    let options = request.flavour.kernel_options(board, &cpuinfo);
     let cmdline = format!("usrhash={hash} {options}");
     build.uki(&tree, &modules, &init, &cmdline)?;
     build.disk(&tree, &hash)?;
@@ -233,11 +245,14 @@ pub fn build(request: &Request, progress: &Progress) -> Result<(), BuildError> {
             options: &options,
             compression: request.compression,
         };
-        progress.step("PXE and ISO: the disk compressed into an initrd", || {
+        progress.step("system for memory: the disk compressed into an initrd", || {
             live::make(&parts, &build.scratch, &request.out).map_err(BuildError::from)
         })?;
     }
-    extension::placeholder(&request.version, &build.scratch, &request.out)?;
+    // The versions that need it know no other board.
+    if board.is_default() {
+        extension::placeholder(&request.version, &build.scratch, &request.out)?;
+    }
     build.manifest(&hash, cmdline, &tree.lock)?;
     files::remove(&build.scratch)?;
     Ok(())
@@ -255,13 +270,13 @@ impl Build<'_> {
     /// Gets the packages, and writes their lock beside the image.
     fn packages(&self) -> Result<Tree, BuildError> {
         let (cache, progress) = (&self.request.tree_cache, self.progress);
-        let tracked = lock::tracked()?;
+        let tracked = lock::tracked(self.board)?;
         let mut tree = match self.request.packages {
-            Packages::Kept => tree::get(cache, progress)?,
-            Packages::Served => tree::fetch(cache, progress)?,
-            Packages::Locked => match tree::cached(cache, progress)? {
+            Packages::Kept => tree::get(cache, self.board, progress)?,
+            Packages::Served => tree::fetch(cache, self.board, progress)?,
+            Packages::Locked => match tree::cached(cache, self.board, progress)? {
                 Some(cached) if cached.lock.changes_since(&tracked).is_empty() => cached,
-                _ => tree::fetch(cache, progress)?,
+                _ => tree::fetch(cache, self.board, progress)?,
             },
         };
         let changes = tree.lock.changes_since(&tracked).len();
@@ -289,10 +304,11 @@ impl Build<'_> {
         overlays.extend(Some(flavour).filter(|folder| folder.is_dir()));
         let files = [
             ("usr/lib/os-release", os_release(&self.request.version, &tree.lock.date)),
-            ("usr/share/coreos/release", release(&self.request.version)),
+            ("usr/share/coreos/release", release(&self.request.version, self.board)),
             ("usr/share/update_engine/update-payload-key.pub.pem", self.keys.clone()),
         ];
         let parts = usr::Parts {
+            board: self.board,
             tree: &tree.root,
             docker: &tree.docker,
             firmware: &tree.firmware,
@@ -333,7 +349,7 @@ impl Build<'_> {
     fn init(&self) -> Result<Vec<u8>, BuildError> {
         let init = self.scratch.join("init");
         files::copy(&self.request.init, &init, 0o755)?;
-        tools::run("objcopy", ["--strip-all", &init.display().to_string()])?;
+        tools::objcopy(self.board, ["--strip-all", &init.display().to_string()])?;
         Ok(files::read(&init)?)
     }
 
@@ -347,12 +363,15 @@ impl Build<'_> {
         let (image, initrd, kernel) =
             (self.out("corebox.efi"), self.out("initrd"), self.out("vmlinuz"));
         self.progress.step("initrd: corebox-init and its modules", || {
-            let archive = initrd::make(init, (modules, &tree.firmware), &[], &self.scratch)?;
+            let archive = initrd::make(init, (modules, tree), &[], &self.scratch)?;
             files::write(&initrd, archive).map_err(BuildError::from)
         })?;
         files::write(&self.out("cmdline"), cmdline)?;
         let parts = uki::Parts {
-            stub: &tree.root.join("usr/lib/systemd/boot/efi/linuxx64.efi.stub"),
+            board: self.board,
+            stub: &tree
+                .root
+                .join(format!("{EFI_PROGRAMS}/linux{}.efi.stub", self.board.uefi_name())),
             os_release: UKI_OS_RELEASE,
             cmdline,
             initrd: &initrd,
@@ -375,27 +394,28 @@ impl Build<'_> {
                 filesystems::ext4(self.layout.partition(label)?, &path).map_err(BuildError::from)
             })
         })?;
-        self.progress.step(
-            "disk: ESP, /usr, its hash tree, the partition table and GRUB written",
-            || {
-                let (usr, hashes) = (self.out("usr.erofs"), self.out("usr.verity"));
-                for (label, path) in
-                    [("EFI-SYSTEM", &esp), ("USR-A", &usr), ("USR-A-VERITY", &hashes)]
-                {
-                    files::copy_into(&disk, self.layout.partition(label)?.offset, path)?;
-                }
-                table::write(&mut disk, &self.layout, hash)?;
-                let partition = self.layout.partition("BIOS-BOOT")?;
-                grub::install(tree, (&disk, &path), partition, &self.scratch)
-                    .map_err(BuildError::from)
-            },
-        )
+        self.progress.step("disk: ESP, /usr, its hash tree and the partition table written", || {
+            let (usr, hashes) = (self.out("usr.erofs"), self.out("usr.verity"));
+            for (label, path) in [("EFI-SYSTEM", &esp), ("USR-A", &usr), ("USR-A-VERITY", &hashes)]
+            {
+                files::copy_into(&disk, self.layout.partition(label)?.offset, path)?;
+            }
+            table::write(&mut disk, &self.layout, hash)?;
+            if self.board != Board::Amd64 {
+                return Ok(());
+            }
+            let partition = self.layout.partition("BIOS-BOOT")?;
+            grub::install(tree, (&disk, &path), partition, &self.scratch).map_err(BuildError::from)
+        })
     }
 
     fn esp(&self, tree: &Tree, out: &Path) -> Result<(), BuildError> {
         let name = format!("corebox-{GENERATION}-{}.efi", self.request.version);
         let contents = esp::Contents {
-            loader: &tree.root.join("usr/lib/systemd/boot/efi/systemd-bootx64.efi"),
+            board: self.board,
+            loader: &tree
+                .root
+                .join(format!("{EFI_PROGRAMS}/systemd-boot{}.efi", self.board.uefi_name())),
             uki: &self.out("corebox.efi"),
             uki_name: &name,
         };
@@ -420,6 +440,7 @@ impl Build<'_> {
         let stored = products["corebox.img"].stored_bytes;
         let manifest = Manifest {
             version: self.request.version.clone(),
+            board: self.board,
             flavour: self.request.flavour.name().to_owned(),
             root_hash: hash.to_string(),
             cmdline,
@@ -454,9 +475,10 @@ fn os_release(version: &str, packages_date: &str) -> String {
 }
 
 /// Returns the file that describes the system to the update engine.
-fn release(version: &str) -> String {
+fn release(version: &str, board: Board) -> String {
+    let board = board.coreos_name();
     format!(
-        "COREOS_RELEASE_VERSION={version}\nCOREOS_RELEASE_BOARD={BOARD}\n\
+        "COREOS_RELEASE_VERSION={version}\nCOREOS_RELEASE_BOARD={board}\n\
          COREOS_RELEASE_APPID={APP_ID}\n"
     )
 }
@@ -475,8 +497,12 @@ mod tests {
     #[test]
     fn lab_adds_only_options_for_the_emulator() {
         let added = |cpuinfo| {
-            let production = Flavour::Production.kernel_options(cpuinfo);
-            Flavour::Lab.kernel_options(cpuinfo).strip_prefix(&production).unwrap().to_owned()
+            let production = Flavour::Production.kernel_options(Board::Amd64, cpuinfo);
+            Flavour::Lab
+                .kernel_options(Board::Amd64, cpuinfo)
+                .strip_prefix(&production)
+                .unwrap()
+                .to_owned()
         };
         let constant = added("flags\t\t: fpu constant_tsc\nbogomips\t: 4890.80\n");
         assert_eq!(constant, " tsc=reliable tsc_early_khz=2445400 no_timer_check norandmaps");

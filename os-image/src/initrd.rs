@@ -6,12 +6,14 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use base::image::cpio::Archive;
-use update::installer::drivers::DISK_DRIVERS;
+use update::installer::drivers::disk_drivers;
 
 use crate::files::{self, FileError};
 use crate::firmware;
+use crate::list::lines;
 use crate::modules::{Modules, ModulesError};
 use crate::tools::{self, ToolError};
+use crate::tree::Tree;
 
 const WANTED: &str = include_str!("../modules.list");
 
@@ -43,19 +45,19 @@ struct Plan<'a> {
     devices: String,
 }
 
-/// Creates the initrd. `folder` contains the modules of the kernel, and `firmware` those packages. `live` has the files of a system that runs
-/// from memory, or none. `scratch` is for temporary files.
+/// Creates the initrd. `folder` contains the modules of the kernel. `live` has the files of a system that runs from
+/// memory, or none. `scratch` is for temporary files.
 pub fn make(
     init: &[u8],
-    (folder, firmware): (&Path, &Path),
+    (folder, tree): (&Path, &Tree),
     live: &[(&str, &[u8])],
     scratch: &Path,
 ) -> Result<Vec<u8>, InitrdError> {
     let modules = Modules::read(folder)?;
-    let (mut wanted, mut archive) = (lines(WANTED), Archive::default());
-    wanted.extend(DISK_DRIVERS.split_whitespace());
+    let (mut wanted, mut archive) = (lines(WANTED, tree.board), Archive::default());
+    wanted.extend(disk_drivers(tree.board));
     // The kernel finds them in the archive, and unpacks no file without a directory.
-    for (path, updates) in firmware::microcode(firmware)? {
+    for (path, updates) in firmware::microcode(&tree.firmware)? {
         archive.aligned(&path, &updates);
     }
     if !live.is_empty() {
@@ -81,11 +83,6 @@ pub fn make(
         archive.file(&format!("live/{name}"), bytes);
     }
     Ok(archive.finish())
-}
-
-/// Returns the lines of a list file without comments.
-pub fn lines(list: &str) -> Vec<&str> {
-    list.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')).collect()
 }
 
 /// Divides the modules into those for every machine and drivers for certain devices.
@@ -133,11 +130,5 @@ mod tests {
         assert_eq!(plan.always, "dm-mod.ko\ndm-bufio.ko\ndm-verity.ko\n");
         assert_eq!(plan.devices, "pci:a* libata.ko ahci.ko\npci:b* libata.ko ahci.ko\n");
         assert_eq!(plan.modules.len(), 5);
-    }
-
-    #[test]
-    fn comments_are_not_modules() {
-        assert_eq!(lines("# one\n\ntwo\n  three \n"), ["two", "three"]);
-        assert!(lines(WANTED).contains(&"dm-verity"));
     }
 }

@@ -8,6 +8,7 @@
 
 use std::path::{Path, PathBuf};
 
+use base::board::Board;
 use base::sha256::Sha256;
 
 use crate::apt::{self, AptError};
@@ -112,7 +113,7 @@ fn build_in(
         &tree.lock.versions().remove("containerd").unwrap_or_default(),
     )?;
     progress.step("Kubernetes: CNI plugins fetched", || {
-        apt::unpack(PACKAGES, &tree.root, &tree.sources, &debian)
+        apt::unpack((PACKAGES, tree.board), &tree.root, &tree.sources, &debian)
     })?;
     for name in PLUGINS {
         files::copy(&debian.join("usr/lib/cni").join(name), &own.join("cni").join(name), 0o755)?;
@@ -148,7 +149,8 @@ fn get(request: &Request, name: &str, to: &Path) -> Result<(), KubernetesError> 
     let version = version.ok_or_else(|| {
         Refused(format!("the directory has no `{name}`, and no version is named"))
     })?;
-    let url = format!("{}/v{version}/bin/linux/amd64/{name}", request.mirror.trim_end_matches('/'));
+    let mirror = request.mirror.trim_end_matches('/');
+    let url = format!("{mirror}/v{version}/bin/linux/{}/{name}", Board::OWN);
     let curl = |words: &[&str]| {
         let options = "--fail --silent --show-error --location --proto-redir =https --connect-timeout 30 \
                        --speed-limit 1000 --speed-time 60 --max-filesize 1G --create-dirs";
@@ -215,7 +217,7 @@ mod tests {
     fn download_needs_the_published_checksum() {
         let folder = tempfile::tempdir().unwrap();
         let (served, to) = (
-            folder.path().join("v1.34.3/bin/linux/amd64/kubelet"),
+            folder.path().join(format!("v1.34.3/bin/linux/{}/kubelet", Board::OWN)),
             folder.path().join("a/kubelet"),
         );
         let mirror = format!("file://{}/", folder.path().display());

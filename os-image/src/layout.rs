@@ -1,5 +1,7 @@
 //! Position of each partition on the disk, computed from `layout.yaml`. Pure.
 
+use base::board::Board;
+use base::image::gpt::slot_types;
 use base::yaml::{self, Node, YamlError};
 use uuid::Uuid;
 
@@ -27,12 +29,17 @@ struct PlannedPartition {
 }
 
 impl PlannedPartition {
-    fn read(node: &Node) -> Option<Self> {
+    fn read(node: &Node, board: Board) -> Option<Self> {
+        let [usr, verity] = slot_types(board).map(|kind| Uuid::from_bytes(kind.0));
         let field = |name| node.get(name)?.text();
         let partition = Self {
             label: field("label")?,
             mebibytes: field("mebibytes")?.parse().ok()?,
-            kind: field("kind")?.parse().ok()?,
+            kind: match &*field("kind")? {
+                "usr" => usr,
+                "usr-verity" => verity,
+                other => other.parse().ok()?,
+            },
         };
         (node.entries().len() == 3).then_some(partition)
     }
@@ -83,16 +90,17 @@ pub enum LayoutError {
 }
 
 /// Computes the layout from `layout.yaml`.
-pub fn plan() -> Result<Layout, LayoutError> {
-    lay_out(PLAN)
+pub fn plan(board: Board) -> Result<Layout, LayoutError> {
+    lay_out(PLAN, board)
 }
 
-fn lay_out(plan: &str) -> Result<Layout, LayoutError> {
+fn lay_out(plan: &str, board: Board) -> Result<Layout, LayoutError> {
     let planned = yaml::parse(plan).map_err(LayoutError::Syntax)?;
     let mut offset = ALIGNMENT_BYTES;
     let mut partitions = Vec::new();
     for node in planned.elements() {
-        let Some(PlannedPartition { label, mebibytes, kind }) = PlannedPartition::read(node) else {
+        let Some(PlannedPartition { label, mebibytes, kind }) = PlannedPartition::read(node, board)
+        else {
             let message = "expected `label`, `mebibytes` and `kind`".to_owned();
             return Err(LayoutError::Syntax(YamlError { line: node.line, message }));
         };
@@ -138,7 +146,7 @@ mod tests {
 
     #[test]
     fn partitions_are_adjacent_and_root_is_last() {
-        let mut layout = plan().unwrap();
+        let mut layout = plan(Board::Amd64).unwrap();
         let bios = layout.partitions.pop().unwrap();
         let mut end = bios.offset + bios.bytes;
         for partition in &layout.partitions {
@@ -152,7 +160,7 @@ mod tests {
 
     #[test]
     fn both_slots_have_the_same_size_and_type() {
-        let layout = plan().unwrap();
+        let layout = plan(Board::Amd64).unwrap();
         for (a, b) in [("USR-A", "USR-B"), ("USR-A-VERITY", "USR-B-VERITY")] {
             let (a, b) = (layout.partition(a).unwrap(), layout.partition(b).unwrap());
             assert_eq!((a.kind, a.bytes), (b.kind, b.bytes));
@@ -162,7 +170,7 @@ mod tests {
     /// A larger partition would let the build make updates that no installed machine can take.
     #[test]
     fn content_must_fit_the_disks_of_released_versions() {
-        let layout = plan().unwrap();
+        let layout = plan(Board::Amd64).unwrap();
         for (label, mebibytes) in [("EFI-SYSTEM", 256), ("USR-A", 512), ("USR-A-VERITY", 8)] {
             let partition = layout.partition(label).unwrap();
             partition.check_room(mebibytes << 20).unwrap();
@@ -173,7 +181,7 @@ mod tests {
 
     #[test]
     fn types_are_the_standard_ones() {
-        let layout = plan().unwrap();
+        let layout = plan(Board::Amd64).unwrap();
         let check = |label, kind: &gpt::partition_types::Type| {
             assert_eq!(layout.partition(label).unwrap().kind, kind.guid, "{label}");
         };
@@ -181,10 +189,15 @@ mod tests {
         check("BIOS-BOOT", &gpt::partition_types::BIOS);
         check("OEM", &gpt::partition_types::LINUX_FS);
         check("ROOT", &gpt::partition_types::LINUX_ROOT_X64);
+        let slot = layout.partition("USR-A").unwrap().kind.to_string();
+        assert_eq!(slot, "8484680c-9521-48c6-9c11-b0720656f69e");
     }
 
     #[test]
     fn unknown_key_is_refused() {
-        assert_matches!(lay_out("- { label: X, megabytes: 3 }"), Err(LayoutError::Syntax(_)));
+        assert_matches!(
+            lay_out("- { label: X, megabytes: 3 }", Board::Amd64),
+            Err(LayoutError::Syntax(_))
+        );
     }
 }

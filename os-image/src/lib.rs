@@ -12,6 +12,9 @@
 //! The build needs no loop devices. The same packages and sources give the same bytes, except for
 //! the journals of ROOT and OEM. `docs/formats/image.md` describes the partitions.
 //!
+//! The image is for the board of the two programs. The build runs programs of that board, so for another one
+//! `cargo xtask` starts it with an emulator.
+//!
 //! [`live`] packs the disk for PXE and as an ISO. [`debian`] makes a Debian package of the program alone.
 //! [`kubernetes`] builds an extension that is not part of the image.
 //!
@@ -29,9 +32,11 @@ pub mod history;
 mod ids;
 pub mod image;
 pub mod initrd;
+mod kexec;
 pub mod kubernetes;
 pub mod layout;
 mod licenses;
+mod list;
 pub mod live;
 pub mod lock;
 pub mod manifest;

@@ -2,20 +2,21 @@
 //!
 //! ```text
 //! corebox.img ─ squashfs ─ initrd with `live/` ─┬─ corebox-pxe.initrd, corebox.ipxe
-//!                                               └─ GRUB for BIOS and UEFI ─ corebox.iso
+//!                                               └─ GRUB for BIOS and UEFI ─ corebox.iso, for amd64
 //! ```
 //! The initrd has the whole disk image, so such a machine can install itself without a download.
 
 use std::path::Path;
 
+use base::board::Board;
 use base::image::RootHash;
 
 use crate::files::{self, FileError};
 use crate::filesystems::{self, Compression, FilesystemError};
-use crate::grub;
 use crate::initrd::{self, InitrdError};
 use crate::tools::{self, ToolError};
 use crate::tree::Tree;
+use crate::{grub, kexec};
 
 const INITRD: &str = "corebox-pxe.initrd";
 
@@ -29,7 +30,7 @@ const EFI_BYTES: u64 = 2 << 20;
 pub enum LiveError {
     #[error("cannot make the system that runs from memory")]
     File(#[from] FileError),
-    #[error("cannot make the ISO")]
+    #[error("cannot pack the files that start the system from memory")]
     Tool(#[from] ToolError),
     /// The disk cannot be compressed.
     #[error(transparent)]
@@ -62,14 +63,18 @@ pub fn make(parts: &Parts<'_>, scratch: &Path, out: &Path) -> Result<(), LiveErr
     // The hash is last, so that an initrd that is cut off has none.
     let hash = parts.hash.to_string();
     let live = [("disk.squashfs", &*files::read(&packed)?), ("usrhash", hash.as_bytes())];
-    let initrd = initrd::make(parts.init, (parts.modules, &parts.tree.firmware), &live, scratch)?;
+    let initrd = initrd::make(parts.init, (parts.modules, parts.tree), &live, scratch)?;
     files::write(&out.join(INITRD), initrd)?;
     let script = format!(
         "#!ipxe\nkernel vmlinuz initrd={INITRD} {} ${{options}}\ninitrd {INITRD}\nboot\n",
         parts.options
     );
     files::write(&out.join("corebox.ipxe"), script)?;
-    iso(parts, scratch, out)
+
+    match parts.tree.board {
+        Board::Amd64 => iso(parts, scratch, out),
+        Board::Arm64 => kexec::pack(parts.tree, scratch, out),
+    }
 }
 
 /// Makes an ISO that boots from a CD and from a stick, each by BIOS and by UEFI.

@@ -1,7 +1,7 @@
 //! `packages.lock`: the packages of an image, with versions and hashes.
 //!
-//! Every build writes the lock of its own packages beside the image. The tracked one, in this
-//! crate's directory, changes only with `os-image lock`.
+//! Every build writes the lock of its own packages beside the image. The tracked one of each board,
+//! in this crate's directory, changes only with `os-image lock`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,6 +9,7 @@ use std::fs::File;
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 
+use base::board::Board;
 use update::wire::age;
 
 use crate::SOURCES;
@@ -103,13 +104,13 @@ impl fmt::Display for Lock {
 pub const NAME: &str = "packages.lock";
 
 /// Returns the path of the tracked lock.
-pub fn tracked_path() -> PathBuf {
-    Path::new(SOURCES).join(NAME)
+pub fn tracked_path(board: Board) -> PathBuf {
+    Path::new(SOURCES).join(board.file(NAME))
 }
 
 /// Reads the tracked lock.
-pub fn tracked() -> Result<Lock, LockError> {
-    Lock::parse(&files::read_text(&tracked_path())?)
+pub fn tracked(board: Board) -> Result<Lock, LockError> {
+    Lock::parse(&files::read_text(&tracked_path(board))?)
 }
 
 /// Reads the unpacked packages from dpkg's status file, and their hashes from apt's indexes.

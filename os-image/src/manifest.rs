@@ -6,6 +6,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use base::board::Board;
 use serde::Serialize;
 
 use crate::files::{self, FileError};
@@ -16,6 +17,7 @@ use base::sha256::Sha256;
 pub struct Manifest {
     /// Version of the system.
     pub version: String,
+    pub board: Board,
     /// `lab` or `production`.
     pub flavour: String,
     /// Root hash of `/usr`.

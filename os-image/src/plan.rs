@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use base::board::Board;
 use semver::Version;
 use update::omahad::publish::PATCHES_MAX;
 use update::wire::feed::{Entry, Feed, File};
@@ -10,6 +11,9 @@ use update::wire::rollout::is_older;
 /// Sources and packages from which a version could be built now.
 #[derive(Debug, Clone, Default)]
 pub struct Sources {
+    pub board: Board,
+    /// `true` if the files of this board must have the client for macOS.
+    pub needs_macos: bool,
     /// Digest of them and of the trusted keys, as a feed has it.
     pub inputs: String,
     pub packages_date: String,
@@ -41,10 +45,10 @@ pub enum Refusal {
     )]
     Withdrawn(String),
     #[error(
-        "there are payloads but no feed\n\
+        "there are payloads for {0} but no feed\n\
          hint: restore the feed, or give `--version` to begin anew, without its floors"
     )]
-    Lost,
+    Lost(Board),
     #[error(
         "the mirror's packages are of {found}, older than those of {version}\n\
          hint: name another with `--debian-mirror`, or give `--version` to release them anyway"
@@ -52,7 +56,7 @@ pub enum Refusal {
     Packages { found: String, version: String },
 }
 
-/// Returns the next version, or `None` if nothing has changed since the latest. One whose payload is lost is built anew.
+/// Returns the next version, or `None` if nothing has changed since the latest. One that lacks a file is built anew.
 fn next_version(latest: Option<&Entry>, sources: &Sources) -> Result<Option<String>, Refusal> {
     let all = sources.used.iter().chain(latest.map(|entry| &entry.version));
     let highest = all.filter_map(|version| Version::parse(version).ok()).max();
@@ -63,9 +67,10 @@ fn next_version(latest: Option<&Entry>, sources: &Sources) -> Result<Option<Stri
 
     let own = sources.own_version.split('-').next().unwrap_or_default().to_owned();
     let Some(highest) = highest else { return Ok(Some(own)) };
-    let latest = latest.ok_or(Refusal::Lost)?;
+    let latest = latest.ok_or(Refusal::Lost(sources.board))?;
     let version = latest.version.clone();
-    let is_lost = !latest.withdrawn && !sources.used.contains(&version);
+    let lacks_macos = sources.needs_macos && !latest.files.contains_key("corebox-macos");
+    let is_lost = !latest.withdrawn && (lacks_macos || !sources.used.contains(&version));
     if latest.inputs == sources.inputs && !is_lost {
         Ok(None)
     } else if !sources.has_latest_commit {
@@ -80,29 +85,40 @@ fn next_version(latest: Option<&Entry>, sources: &Sources) -> Result<Option<Stri
     }
 }
 
-/// Returns the plan for `cargo xtask release`, with one fact on each line:
+/// Returns the plan for `cargo xtask release`, with one fact on each line. All boards get one version.
 ///
 /// - `build VERSION`, or else `current VERSION=DATE` unless that version is withdrawn
 /// - `base NAME SHA256` for each file that the patches and the list of changes need
-/// - `image NAME SHA256` for the disk that has to update to it
-pub fn plan(feed: &Feed, sources: &Sources) -> Result<String, Refusal> {
-    let (latest, mut text) = (feed.versions.first(), String::new());
-    let Some(version) = next_version(latest, sources)? else {
-        let offered = latest.filter(|entry| !entry.withdrawn);
-        let line = |it: &Entry| format!("current {}={}\n", it.version, sources.packages_date);
-        return Ok(offered.map_or_default(line));
-    };
-
-    _ = writeln!(text, "build {version}");
-    let payloads = feed.versions.iter().take(PATCHES_MAX).map(|entry| &entry.payload);
-    let bases = payloads.chain(latest.and_then(|entry| entry.files.get("manifest.json")));
-    let image = feed.offered().next().and_then(|entry| entry.files.get("corebox.img.zst"));
-    for (kind, File { url, sha256, .. }) in
-        bases.map(|file| ("base", file)).chain(image.map(|file| ("image", file)))
-    {
-        _ = writeln!(text, "{kind} {url} {sha256}");
+/// - `image BOARD NAME SHA256` for each disk that has to update to it
+pub fn plan(boards: &[(Feed, Sources)]) -> Result<String, Refusal> {
+    let due = boards.iter().map(|(feed, sources)| next_version(feed.versions.first(), sources));
+    if due.collect::<Result<Vec<_>, _>>()?.iter().all(Option::is_none) {
+        let lines = boards.iter().filter_map(|(feed, sources)| {
+            let offered = feed.versions.first().filter(|entry| !entry.withdrawn)?;
+            Some(format!("current {}={}\n", offered.version, sources.packages_date))
+        });
+        return Ok(lines.min().unwrap_or_default());
     }
-    Ok(text)
+
+    let (mut version, mut text) = (String::new(), String::new());
+    for (feed, sources) in boards {
+        let latest = feed.versions.first();
+        let changed = Sources { inputs: "another board has changed".to_owned(), ..sources.clone() };
+        let higher = next_version(latest, &changed)?
+            .filter(|it| version.is_empty() || is_older(&version, it));
+        version = higher.unwrap_or(version);
+
+        let payloads = feed.versions.iter().take(PATCHES_MAX).map(|entry| &entry.payload);
+        for File { url, sha256, .. } in
+            payloads.chain(latest.and_then(|it| it.files.get("manifest.json")))
+        {
+            _ = writeln!(text, "base {url} {sha256}");
+        }
+        if let Some(image) = feed.offered().next().and_then(|it| it.files.get("corebox.img.zst")) {
+            _ = writeln!(text, "image {} {} {}", sources.board, image.url, image.sha256);
+        }
+    }
+    Ok(format!("build {version}\n{text}"))
 }
 
 #[cfg(test)]
@@ -119,7 +135,7 @@ mod tests {
         }
     }
 
-    fn first_line(latest: Option<(&str, bool)>, sources: &Sources) -> String {
+    fn feed(latest: Option<(&str, bool)>) -> Feed {
         let entry = latest.map(|(version, withdrawn)| Entry {
             version: version.to_owned(),
             withdrawn,
@@ -127,8 +143,11 @@ mod tests {
             packages_date: "2027-01-01".to_owned(),
             ..Entry::default()
         });
-        let feed = Feed { versions: entry.into_iter().collect(), ..Feed::default() };
-        let text = plan(&feed, sources).unwrap_or_else(|why| why.to_string());
+        Feed { versions: entry.into_iter().collect(), ..Feed::default() }
+    }
+
+    fn first_line(latest: Option<(&str, bool)>, sources: &Sources) -> String {
+        let text = plan(&[(feed(latest), sources.clone())]).unwrap_or_else(|why| why.to_string());
         text.lines().next().unwrap_or_default().to_owned()
     }
 
@@ -140,6 +159,8 @@ mod tests {
 
         let same = Sources { used: vec!["1.0.9".to_owned()], ..lost };
         assert_eq!(first_line(Some(("1.0.9", false)), &same), "current 1.0.9=2027-01-02");
+        let with_macos = Sources { needs_macos: true, ..same };
+        assert_eq!(first_line(Some(("1.0.9", false)), &with_macos), "build 1.0.10");
 
         assert_eq!(first_line(None, &sources()), "build 0.3.0");
         assert_eq!(first_line(Some(("0.2.7", false)), &sources()), "build 0.3.0");
@@ -147,7 +168,7 @@ mod tests {
 
         let used = Sources { used: vec!["1.0.12".to_owned()], ..sources() };
         assert_eq!(first_line(Some(("1.0.9", false)), &used), "build 1.0.13");
-        assert_eq!(first_line(None, &used), "there are payloads but no feed");
+        assert_eq!(first_line(None, &used), "there are payloads for amd64 but no feed");
     }
 
     #[test]
@@ -163,5 +184,19 @@ mod tests {
             assert_eq!(first_line(latest, &by_hand("2.0.0", sources)), "build 2.0.0");
         }
         assert!(first_line(latest, &by_hand("1.0.0", sources())).contains("must be higher"));
+    }
+
+    #[test]
+    fn new_board_raises_the_version_of_all() {
+        let same =
+            Sources { inputs: "old".to_owned(), used: vec!["1.0.9".to_owned()], ..sources() };
+        let new = (feed(None), Sources { board: Board::Arm64, ..sources() });
+        let with = |is_withdrawn, sources| {
+            plan(&[(feed(Some(("1.0.9", is_withdrawn))), sources), new.clone()])
+        };
+
+        assert!(with(false, same.clone()).unwrap().starts_with("build 1.0.10\n"));
+        let withdrawn = with(true, Sources { is_latest_commit: true, ..same });
+        assert_eq!(withdrawn, Err(Refusal::Withdrawn("1.0.9".to_owned())));
     }
 }

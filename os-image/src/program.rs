@@ -4,9 +4,10 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use base::board::Board;
 use object::elf::{ET_DYN, FileHeader64, PT_INTERP};
 use object::read::elf::{ElfFile64, FileHeader as _, ProgramHeader as _};
-use object::{Endianness, ReadCache};
+use object::{Endianness, ReadCache, bytes_of};
 
 /// Error for an unsuitable program.
 #[derive(Debug, thiserror::Error)]
@@ -38,10 +39,12 @@ pub enum ProgramError {
         /// Path of the file.
         path: PathBuf,
     },
+    #[error("`{}` is for another CPU than the image", .0.display())]
+    Board(PathBuf),
 }
 
-/// Refuses a program that is not a static PIE.
-pub fn check_static(path: &Path) -> Result<(), ProgramError> {
+/// Refuses a program that is not a static PIE. Returns its board.
+pub fn check_static(path: &Path) -> Result<Board, ProgramError> {
     let unreadable = |source| ProgramError::Read { path: path.to_owned(), source };
     let file = File::open(path).map_err(unreadable)?;
     let cache = ReadCache::new(file);
@@ -55,7 +58,7 @@ pub fn check_static(path: &Path) -> Result<(), ProgramError> {
     if header.e_type(elf.endian()) != ET_DYN {
         return Err(ProgramError::Fixed { path: path.to_owned() });
     }
-    Ok(())
+    Board::of_program(bytes_of(header)).ok_or_else(|| ProgramError::Board(path.to_owned()))
 }
 
 #[cfg(test)]
@@ -66,7 +69,7 @@ mod tests {
 
     #[test]
     fn static_program_is_accepted() {
-        check_static(&std::env::current_exe().unwrap()).unwrap();
+        assert_eq!(check_static(&std::env::current_exe().unwrap()).unwrap(), Board::OWN);
     }
 
     #[test]

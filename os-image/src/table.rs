@@ -61,7 +61,7 @@ mod tests {
     fn written_table_is_read_back() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("disk");
-        let layout = layout::plan().unwrap();
+        let layout = layout::plan(base::board::Board::OWN).unwrap();
         let mut disk = files::sparse(&path, layout.bytes).unwrap();
         let digits = "0123456789abcdef0123456789abcdeffedcba9876543210fedcba9876543210";
         write(&mut disk, &layout, &RootHash::parse(digits).unwrap()).unwrap();

@@ -8,6 +8,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use base::board::Board;
+
 /// Programs with their Debian packages.
 pub const TOOLS: &[(&str, &str)] = &[
     ("apt-get", "apt"),
@@ -24,6 +26,7 @@ pub const TOOLS: &[(&str, &str)] = &[
     ("mmdebstrap", "mmdebstrap"),
     ("objcopy", "binutils"),
     ("systemd-sysusers", "systemd"),
+    ("tar", "tar"),
     ("veritysetup", "cryptsetup-bin"),
     ("xorriso", "xorriso"),
     ("xz", "xz-utils"),
@@ -80,7 +83,15 @@ pub fn run<A: AsRef<OsStr>>(
     run_with(program, arguments, &[])
 }
 
-/// The same, with further environment variables.
+/// Runs the `objcopy` that reads the programs of a board.
+pub(crate) fn objcopy<A: AsRef<OsStr>>(
+    board: Board,
+    arguments: impl IntoIterator<Item = A>,
+) -> Result<(), ToolError> {
+    run(&format!("{}-linux-gnu-objcopy", board.cpu()), arguments).map(drop)
+}
+
+/// Like [`run`], with further environment variables.
 pub(crate) fn run_with<A: AsRef<OsStr>>(
     program: &str,
     arguments: impl IntoIterator<Item = A>,

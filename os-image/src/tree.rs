@@ -8,17 +8,18 @@ use crate::apt::{self, AptError};
 use crate::extension::{self, ExtensionError};
 use crate::files::{self, FileError};
 use crate::firmware;
-use crate::grub;
 use crate::ids;
-use crate::initrd::lines;
 use crate::licenses;
+use crate::list::lines;
 use crate::lock::{self, Lock};
 use crate::progress::Progress;
 use crate::tools::{self, ToolError};
+use base::board::Board;
 use base::file_lock::{Access, FileLock};
 use base::sha256::Sha256;
 
 const PACKAGES: &str = include_str!("../packages.list");
+const LOADER_PACKAGES: &str = include_str!("../loaders.list");
 
 /// Debian 13.
 const RELEASE: &str = "trixie";
@@ -32,8 +33,8 @@ const FINISHED: &str = "finished";
 /// File with the extension.
 const DOCKER: &str = "docker.raw";
 
-/// Directory with GRUB.
-const GRUB: &str = "grub";
+/// Directory with the programs that start the system.
+const LOADERS: &str = "loaders";
 
 /// Directory with the packages of firmware.
 const FIRMWARE: &str = "firmware";
@@ -68,20 +69,21 @@ pub enum TreeError {
     /// The extension with Docker cannot be created.
     #[error(transparent)]
     Extension(#[from] ExtensionError),
-    /// GRUB or firmware cannot be fetched.
+    /// Loaders or firmware cannot be fetched.
     #[error(transparent)]
-    Grub(#[from] AptError),
+    Apt(#[from] AptError),
 }
 
 /// Unpacked tree.
 #[derive(Debug)]
 pub struct Tree {
+    pub board: Board,
     /// Root directory.
     pub root: PathBuf,
     /// Extension with Docker.
     pub docker: PathBuf,
-    /// Root directory of GRUB's packages.
-    pub grub: PathBuf,
+    /// Root directory of the packages of `loaders.list`.
+    pub loaders: PathBuf,
     /// Root directory of the packages with firmware.
     pub firmware: PathBuf,
     /// Directory with the copyright file of each package.
@@ -90,6 +92,30 @@ pub struct Tree {
     pub sources: PathBuf,
     /// Packages of all of them.
     pub lock: Lock,
+}
+
+impl Tree {
+    /// Returns the dynamic linker of its programs.
+    pub(crate) fn linker(&self) -> PathBuf {
+        self.libraries(&self.root).join(match self.board {
+            Board::Amd64 => "ld-linux-x86-64.so.2",
+            Board::Arm64 => "ld-linux-aarch64.so.1",
+        })
+    }
+
+    /// Runs that linker with the libraries of the tree and of the loaders. The host's are of another release.
+    pub(crate) fn run_linked(
+        &self,
+        words: impl IntoIterator<Item = String>,
+    ) -> Result<String, ToolError> {
+        let [system, own] = [&self.root, &self.loaders].map(|root| self.libraries(root));
+        let path = ["--library-path".to_owned(), format!("{}:{}", system.display(), own.display())];
+        tools::run(&self.linker().to_string_lossy(), path.into_iter().chain(words))
+    }
+
+    fn libraries(&self, root: &Path) -> PathBuf {
+        root.join(format!("usr/lib/{}-linux-gnu", self.board.cpu()))
+    }
 }
 
 /// Reserves `cache` until the result is dropped. Another build could otherwise replace the tree that this one reads.
@@ -107,42 +133,43 @@ pub fn reserve(cache: &Path, progress: &Progress) -> Result<FileLock, TreeError>
 }
 
 /// Returns the tree in `cache`, or creates a new one.
-pub fn get(cache: &Path, progress: &Progress) -> Result<Tree, TreeError> {
-    match cached(cache, progress)? {
+pub fn get(cache: &Path, board: Board, progress: &Progress) -> Result<Tree, TreeError> {
+    match cached(cache, board, progress)? {
         Some(tree) => Ok(tree),
-        None => fetch(cache, progress),
+        None => fetch(cache, board, progress),
     }
 }
 
 /// Returns the tree in `cache`, if there is one.
-pub fn cached(cache: &Path, progress: &Progress) -> Result<Option<Tree>, TreeError> {
-    let folder = cache.join(key());
+pub fn cached(cache: &Path, board: Board, progress: &Progress) -> Result<Option<Tree>, TreeError> {
+    let folder = cache.join(key(board));
     if !folder.join(FINISHED).exists() {
         return Ok(None);
     }
     files::private_folder(&folder)?;
-    let tree = progress.step("packages: unpacked before", || open(&folder))?;
+    let tree = progress.step("packages: unpacked before", || open(&folder, board))?;
     // An image must know the age of its packages.
     Ok(Some(tree).filter(|tree| !tree.lock.date.is_empty()))
 }
 
 /// Creates a tree of the packages that the archive serves now, and stores it in `cache`.
-pub fn fetch(cache: &Path, progress: &Progress) -> Result<Tree, TreeError> {
-    let folder = cache.join(key());
+pub fn fetch(cache: &Path, board: Board, progress: &Progress) -> Result<Tree, TreeError> {
+    let folder = cache.join(key(board));
     progress.step("packages: fetched, unpacked by mmdebstrap, Docker compressed", || {
         files::remove(&folder)?;
         files::private_folder(&folder)?;
-        unpack(&cache.join(SOURCES), &folder)?;
-        open(&folder)
+        unpack(&cache.join(SOURCES), &folder, board)?;
+        open(&folder, board)
     })
 }
 
-fn open(folder: &Path) -> Result<Tree, TreeError> {
+fn open(folder: &Path, board: Board) -> Result<Tree, TreeError> {
     let lock = Lock::parse(&files::read_text(&folder.join(FINISHED))?)?;
     Ok(Tree {
+        board,
         root: folder.join("tree"),
         docker: folder.join(DOCKER),
-        grub: folder.join(GRUB),
+        loaders: folder.join(LOADERS),
         firmware: folder.join(FIRMWARE),
         licenses: folder.join(LICENSES),
         sources: folder.with_file_name(SOURCES),
@@ -151,7 +178,7 @@ fn open(folder: &Path) -> Result<Tree, TreeError> {
 }
 
 /// Returns the cache key of a tree: a hash over everything that determines its content.
-fn key() -> String {
+fn key(board: Board) -> String {
     let mut sum = Sha256::default();
     let lists = [
         RELEASE,
@@ -159,12 +186,12 @@ fn key() -> String {
         ids::PINNED,
         extension::PACKAGES,
         extension::DROPPED,
-        grub::PACKAGES,
+        LOADER_PACKAGES,
         firmware::PACKAGES,
     ];
     for part in lists
         .into_iter()
-        .flat_map(lines)
+        .flat_map(|list| lines(list, board))
         .chain(EXCLUDED.iter().copied())
         .chain([licenses::INCLUDED])
     {
@@ -174,10 +201,10 @@ fn key() -> String {
     hex::encode(&sum.finalize()[..8])
 }
 
-fn unpack(list: &Path, folder: &Path) -> Result<(), TreeError> {
+fn unpack(list: &Path, folder: &Path, board: Board) -> Result<(), TreeError> {
     let tree = folder.join("tree");
     let indexes = folder.join("indexes");
-    let include = format!("--include={}", lines(PACKAGES).join(","));
+    let include = format!("--include={}", lines(PACKAGES, board).join(","));
     // Saves apt's indexes for the lock, because mmdebstrap removes them at the end.
     let keep_indexes =
         format!("--customize-hook=cp -r \"$1/var/lib/apt/lists\" '{}'", indexes.display());
@@ -188,6 +215,9 @@ fn unpack(list: &Path, folder: &Path) -> Result<(), TreeError> {
         format!("--essential-hook=systemd-sysusers --root=\"$1\" - <'{}'", users.display());
     let options = [
         "--mode=root",
+        &format!("--architectures={board}"),
+        // It would look for the emulator among the handlers of the host.
+        "--skip=check/qemu",
         "--variant=essential",
         "--aptopt=Acquire::Languages \"none\"",
         "--aptopt=APT::Install-Recommends \"false\"",
@@ -200,10 +230,15 @@ fn unpack(list: &Path, folder: &Path) -> Result<(), TreeError> {
     tools::run("mmdebstrap", arguments.chain([include, add_users, keep_indexes]).chain(places))?;
     let mut lock = lock::read(&tree.join("var/lib/dpkg/status"), &indexes)?;
     files::remove(&indexes)?;
-    lock.extend(extension::build(&tree, list, &folder.join(DOCKER), &folder.join(LICENSES))?);
-    lock.extend(apt::unpack(grub::PACKAGES, &tree, list, &folder.join(GRUB))?);
-    lock.extend(apt::unpack(firmware::PACKAGES, &tree, list, &folder.join(FIRMWARE))?);
-    for root in [tree, folder.join(GRUB), folder.join(FIRMWARE)] {
+    lock.extend(extension::build(
+        (&tree, board),
+        list,
+        &folder.join(DOCKER),
+        &folder.join(LICENSES),
+    )?);
+    lock.extend(apt::unpack((LOADER_PACKAGES, board), &tree, list, &folder.join(LOADERS))?);
+    lock.extend(apt::unpack((firmware::PACKAGES, board), &tree, list, &folder.join(FIRMWARE))?);
+    for root in [tree, folder.join(LOADERS), folder.join(FIRMWARE)] {
         licenses::keep(&root, &folder.join(LICENSES))?;
     }
     files::write(&folder.join(FINISHED), lock.to_string())?;

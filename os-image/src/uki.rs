@@ -1,9 +1,10 @@
 //! Unified kernel image: systemd's stub with the kernel, the initrd, the command line and an
-//! os-release as additional sections. The section `.bios` tells GRUB how to start the same file.
+//! os-release as additional sections. On amd64, the section `.bios` tells GRUB how to start the same file.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
+use base::board::Board;
 use object::read::pe::PeFile64;
 use object::{Object as _, ObjectSection as _};
 
@@ -39,6 +40,7 @@ pub enum UkiError {
 /// Content of the image.
 #[derive(Debug)]
 pub struct Parts<'a> {
+    pub board: Board,
     /// Path of systemd's stub.
     pub stub: &'a Path,
     /// os-release that systemd-boot shows. It has no version, so that the file name decides which
@@ -56,6 +58,7 @@ pub fn make(parts: &Parts<'_>, scratch: &Path, out: &Path) -> Result<(), UkiErro
     files::write(&os_release, parts.os_release)?;
     files::write(&cmdline, parts.cmdline)?;
     let bios = scratch.join("bios");
+    let has_bios = parts.board == Board::Amd64;
     files::write(&bios, vec![0; SCRIPT.end])?;
     // The kernel is last, because it may use the memory after itself.
     let sections: Vec<(&str, PathBuf, u64)> = [
@@ -66,6 +69,7 @@ pub fn make(parts: &Parts<'_>, scratch: &Path, out: &Path) -> Result<(), UkiErro
         (".linux", parts.kernel.to_owned()),
     ]
     .into_iter()
+    .filter(|(name, _)| has_bios || *name != ".bios")
     .map(|(name, path)| files::read(&path).map(|contents| (name, path, contents.len() as u64)))
     .collect::<Result<_, _>>()?;
     let mut address = end(&files::read(parts.stub)?).map_err(UkiError::Stub)?;
@@ -78,11 +82,13 @@ pub fn make(parts: &Parts<'_>, scratch: &Path, out: &Path) -> Result<(), UkiErro
         address += bytes;
     }
     arguments.extend([parts.stub, out].map(|path| path.display().to_string()));
-    tools::run("objcopy", arguments).map_err(UkiError::Tool)?;
+    tools::objcopy(parts.board, arguments).map_err(UkiError::Tool)?;
     let mut image = files::read(out)?;
     clear_time(&mut image);
-    let script = grub_script(&image, parts.cmdline).ok_or(UkiError::Script)?;
-    image[SCRIPT].copy_from_slice(&script);
+    if has_bios {
+        let script = grub_script(&image, parts.cmdline).ok_or(UkiError::Script)?;
+        image[SCRIPT].copy_from_slice(&script);
+    }
     files::write(out, image)?;
     Ok(())
 }

@@ -5,13 +5,14 @@
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
+use base::board::Board;
 use base::directory::matching;
-use update::installer::drivers::{CARD_DRIVERS, DISK_DRIVERS};
+use update::installer::drivers::{CARD_DRIVERS, disk_drivers};
 
 use crate::files::{self, FileError};
 use crate::firmware;
 use crate::ids;
-use crate::initrd::lines;
+use crate::list::lines;
 use crate::modules::{self, ModulesError};
 use crate::tools::{self, ToolError};
 
@@ -45,6 +46,7 @@ pub enum UsrError {
 /// Sources of `/usr`.
 #[derive(Debug)]
 pub struct Parts<'a> {
+    pub board: Board,
     /// Tree of the Debian packages.
     pub tree: &'a Path,
     /// Extension with Docker.
@@ -67,14 +69,14 @@ pub fn assemble(parts: &Parts<'_>, root: &Path) -> Result<(), UsrError> {
         let paths = [parts.tree.join(part), root.join(part)];
         tools::run("cp", ["-a", "--reflink=auto"].map(PathBuf::from).iter().chain(&paths))?;
     }
-    for pattern in lines(DROPPED) {
+    for pattern in lines(DROPPED, parts.board) {
         for path in matching(root, pattern)? {
             files::remove(&path)?;
         }
     }
     firmware::copy_for_cards(parts.firmware, root)?;
-    let mut kept = lines(KEPT_MODULES);
-    kept.extend([DISK_DRIVERS, CARD_DRIVERS].into_iter().flat_map(str::split_whitespace));
+    let mut kept = lines(KEPT_MODULES, parts.board);
+    kept.extend(disk_drivers(parts.board).chain(CARD_DRIVERS.split_whitespace()));
     for version in files::names(&root.join("usr/lib/modules"))? {
         modules::keep(&kept, &root.join("usr"), &version)?;
         // kubeadm checks the kernel by it.
@@ -87,7 +89,7 @@ pub fn assemble(parts: &Parts<'_>, root: &Path) -> Result<(), UsrError> {
     for overlay in parts.overlays {
         files::overlay(overlay, root)?;
     }
-    add_program(parts.corebox, &root.join("usr/bin"))?;
+    add_program((parts.corebox, parts.board), &root.join("usr/bin"))?;
     files::copy(parts.docker, &root.join(DOCKER), 0o644)?;
     add_static_nodes(&root.join("usr/lib"))?;
     for unit in DELAYING_UNITS {
@@ -101,11 +103,11 @@ pub fn assemble(parts: &Parts<'_>, root: &Path) -> Result<(), UsrError> {
 }
 
 /// Adds the program and the links of all applets to a directory. The symbols of a test build would not fit into `/usr`.
-pub(crate) fn add_program(corebox: &Path, folder: &Path) -> Result<(), UsrError> {
+pub(crate) fn add_program((corebox, board): (&Path, Board), folder: &Path) -> Result<(), UsrError> {
     let place = folder.join("corebox");
     files::copy(corebox, &place, 0o755)?;
     let path = place.display().to_string();
-    tools::run("objcopy", ["--strip-all", &path])?;
+    tools::objcopy(board, ["--strip-all", &path])?;
     tools::run(&path, ["--install", &folder.display().to_string()])?;
     Ok(())
 }
