@@ -41,6 +41,8 @@ jobs:
       FEED: ${{ github.server_url }}/${{ github.repository }}/releases/download/stable/stable.json
       VERSION: ${{ inputs.version }}
       WITHDRAW: ${{ inputs.withdraw }}
+      BOARDS: ${{ vars.COREBOX_BOARDS }}
+      MACOS: ${{ vars.COREBOX_MACOS }}
       GH_TOKEN: ${{ github.token }}
       COREBOX_SPARE_KEY: ${{ vars.COREBOX_SPARE_KEY }}
       COREBOX_FORMER_KEY: ${{ vars.COREBOX_FORMER_KEY }}
@@ -52,8 +54,8 @@ jobs:
       - run: cargo xtask release --only key --to "$PLACE"
         env:
           COREBOX_RELEASE_KEY: ${{ secrets.COREBOX_RELEASE_KEY }}
-      - run: cargo xtask release --only build --to "$PLACE" --version "$VERSION" --withdraw "$WITHDRAW"
-      - run: cargo xtask release --only publish --to "$PLACE" --feed "$FEED" --withdraw "$WITHDRAW"
+      - run: cargo xtask release --only build --to "$PLACE" --version "$VERSION" --withdraw "$WITHDRAW" --boards "$BOARDS" ${MACOS:+--macos}
+      - run: cargo xtask release --only publish --to "$PLACE" --feed "$FEED" --withdraw "$WITHDRAW" --boards "$BOARDS"
         env:
           COREBOX_RELEASE_KEY: ${{ secrets.COREBOX_RELEASE_KEY }}
 

@@ -1,4 +1,4 @@
-# The test suites, except `kubernetes`, `channel` and `soak`. This file is checked by actionlint, and has not run on GitHub.
+# The test suites, except `kubernetes`, `channel`, `cross` and `soak`. This file is checked by actionlint, and has not run on GitHub.
 name: test
 
 on:
@@ -39,3 +39,19 @@ jobs:
       # The container has rustup's minimal profile.
       - run: rustup component add clippy rustfmt
       - run: cargo xtask test ${{ matrix.suites }}
+
+  # No other test runs the client for macOS.
+  macos:
+    runs-on: macos-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+      - run: rustup update stable && cargo install --locked --debug --path .
+      - working-directory: ${{ runner.temp }}
+        run: |
+          ssh-keygen -q -t ed25519 -N '' -f key
+          corebox cluster new shop --members 192.0.2.1 --ssh-key key.pub
+          echo 'services: {web: {image: nginx}}' > compose.yaml
+          corebox deploy --dry-run --name shop | grep 'docker run'

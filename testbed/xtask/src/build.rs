@@ -3,16 +3,16 @@
 
 use std::path::{Path, PathBuf};
 
+use crate::board::Board;
 use crate::peers;
 use crate::released;
 use crate::run::{Failure, Invocation, root};
 
-/// Output directory of cargo for the target in `.cargo/config.toml`.
-const TARGET: &str = "target/x86_64-unknown-linux-gnu";
-
-/// Flags for the released program. All crates are optimized as one, which takes minutes on one core. The
-/// linker merges equal functions, and packs the relocations, which needs glibc 2.36 at build time.
-const SMALL: &str = "-C lto=fat -C link-arg=-Wl,--icf=all,-z,pack-relative-relocs";
+/// Flag for the released program. All crates are optimized as one, which takes minutes on one core.
+const AS_ONE: &str = "-C lto=fat";
+/// Flag for Rust's own linker, which amd64 has. It merges equal functions, and packs the relocations, which needs
+/// glibc 2.36 at build time.
+const SMALL: &str = "-C link-arg=-Wl,--icf=all,-z,pack-relative-relocs";
 
 /// Private key that signs updates of images that are built here.
 pub(crate) const UPDATE_KEY: &str = "target/update-key.pem";
@@ -44,11 +44,20 @@ pub(crate) enum Build {
 impl Build {
     /// Returns the path of a program.
     pub(crate) fn program(self, name: &str) -> PathBuf {
+        self.program_for(Board::OWN, name)
+    }
+
+    pub(crate) fn program_for(self, board: Board, name: &str) -> PathBuf {
+        self.output(&board.target()).join(name)
+    }
+
+    /// Returns the directory in which cargo leaves the programs for a target.
+    pub(crate) fn output(self, target: &str) -> PathBuf {
         let folder = match self {
             Self::Dev => "debug",
             Self::Release => "release",
         };
-        root().join(TARGET).join(folder).join(name)
+        root().join("target").join(target).join(folder)
     }
 
     /// Returns the value of `--compression` for files that contain the programs.
@@ -88,8 +97,12 @@ impl Build {
 /// Builds these programs and nothing that only others need. The whole workspace is selected, because the
 /// selection determines the features of the libraries.
 pub(crate) fn programs(names: &[&str]) -> Result<(), Failure> {
+    programs_for(Board::OWN, names)
+}
+
+pub(crate) fn programs_for(board: Board, names: &[&str]) -> Result<(), Failure> {
     let names = names.iter().flat_map(|name| ["--bin", name]);
-    Invocation::cargo("build --workspace").args(names).run()
+    board.targeted(Invocation::cargo("build --workspace").args(names))?.run()
 }
 
 /// Builds the programs, the unit tests, and the suites that these flags select.
@@ -106,8 +119,12 @@ pub(crate) fn lint_directory() -> Result<PathBuf, Failure> {
     if !directory.exists() {
         // Of the units for the target, only the runs of build scripts serve a check.
         let copy = "mkdir -p \"$0\"; cd target; cp -a --parents debug \
-                    $(dirname x86_64-*/debug/build/*/*/run) \"$0\"";
-        Invocation::line("sh -euc").args([copy]).args([&directory]).run()?;
+                    $(dirname $1/debug/build/*/*/run) \"$0\"";
+        Invocation::line("sh -euc")
+            .args([copy])
+            .args([&directory])
+            .args([Board::OWN.target()])
+            .run()?;
     }
     Ok(directory)
 }
@@ -152,7 +169,7 @@ pub(crate) fn image(build: Build) -> Result<(), Failure> {
         Build::Dev => programs(&IMAGE_PROGRAMS)?,
         Build::Release => programs(&["os-image"])?,
     }
-    image_of(build, "lab", &build.image_folder(), &root().join(UPDATE_KEY)).run()
+    image_of((build, Board::OWN), "lab", &build.image_folder(), &root().join(UPDATE_KEY)).run()
 }
 
 /// The same, but a dev build keeps its image unless a program, a file or the key of it has changed.
@@ -172,13 +189,13 @@ pub(crate) fn current_image(build: Build) -> Result<(), Failure> {
     if !folder.join("scratch").exists() && newer.text().is_ok_and(|files| files.is_empty()) {
         return Ok(());
     }
-    image_of(build, "lab", &folder, &root().join(UPDATE_KEY)).privileged().run()
+    image_of((build, Board::OWN), "lab", &folder, &root().join(UPDATE_KEY)).privileged().run()
 }
 
 /// Builds the image of a later version with the same programs, for tests of updates.
 pub(crate) fn next_image(build: Build) -> Result<(), Failure> {
     let out = build.image_folder().with_file_name("next");
-    let step = image_of(build, "lab", &out, &root().join(UPDATE_KEY));
+    let step = image_of((build, Board::OWN), "lab", &out, &root().join(UPDATE_KEY));
     step.args(["--os-version", NEXT_VERSION]).run()
 }
 
@@ -196,31 +213,53 @@ pub(crate) fn lab_kubernetes(version: &str) -> Result<(), Failure> {
 /// Builds the image again, with the files for PXE and the ISO.
 pub(crate) fn live_image(build: Build) -> Result<(), Failure> {
     let out = build.image_folder().with_file_name("live");
-    let image = image_of(build, "lab", &out, &root().join(UPDATE_KEY));
+    let image = image_of((build, Board::OWN), "lab", &out, &root().join(UPDATE_KEY));
     // Boots by PXE are timed, and their time depends on the size.
     image.args(["--live", "--compression", "small"]).run()
+}
+
+/// Builds the programs for arm64, and two versions of its image with the files for an installation.
+pub(crate) fn arm64_images() -> Result<(), Failure> {
+    let board = Board::Arm64;
+    programs_for(board, &["corebox", "corebox-init"])?;
+    programs(&["os-image"])?;
+
+    for (name, words) in [("live", &["--live"][..]), ("next", &["--os-version", NEXT_VERSION])] {
+        let out = Build::Dev.image_folder().with_file_name(format!("{name}-{board}"));
+        let image = image_of((Build::Dev, board), "lab", &out, &root().join(UPDATE_KEY));
+        board.emulated(image.args(words))?.run()?;
+    }
+    Ok(())
 }
 
 /// Builds the program for distribution. It is built alone, so that it has no features that only
 /// tools and tests need.
 pub(crate) fn released() -> Result<(), Failure> {
+    released_for(Board::OWN)
+}
+
+pub(crate) fn released_for(board: Board) -> Result<(), Failure> {
     // tun-rs is a C library too, so cargo compiles its dependencies with other flags. Without `--lib`, which brings it
     // in, eighty crates would be compiled a second time for the init.
-    Invocation::cargo("build --release --package corebox --package init --lib --bin corebox-init")
-        .run()?;
-    Invocation::cargo(&format!("rustc --release --package corebox --bin corebox -- {SMALL}")).run()
+    let init = "build --release --package corebox --package init --lib --bin corebox-init";
+    board.targeted(Invocation::cargo(init))?.run()?;
+
+    let small = if board == Board::Amd64 { SMALL } else { "" };
+    let program = format!("rustc --release --package corebox --bin corebox -- {AS_ONE} {small}");
+    board.targeted(Invocation::cargo(&program))?.run()
 }
 
 /// Builds the Debian package of the test build in the directory of its image.
 pub(crate) fn package() -> Result<(), Failure> {
-    package_of(Build::Dev, &Build::Dev.image_folder()).run()
+    package_of((Build::Dev, Board::OWN), &Build::Dev.image_folder()).run()
 }
 
-/// Updates `packages.lock`.
-pub(crate) fn lock() -> Result<(), Failure> {
+/// Updates the lock of a board's packages.
+pub(crate) fn lock(board: Board) -> Result<(), Failure> {
     programs(&["os-image"])?;
-    let step = Invocation::program(Build::Dev.program("os-image")).args(["lock"]);
-    step.args(["--tree-cache".into(), trees()]).run()
+    let step = Invocation::program(Build::Dev.program("os-image"))
+        .args(["lock", &format!("--board={board}")]);
+    board.emulated(step.args(["--tree-cache".into(), trees()]))?.run()
 }
 
 /// Returns the directory in which the image builder caches unpacked packages.
@@ -229,19 +268,24 @@ pub(crate) fn trees() -> PathBuf {
 }
 
 /// Returns the command that builds a Debian package with the program of `build`.
-pub(crate) fn package_of(build: Build, out: &Path) -> Invocation {
+pub(crate) fn package_of((build, board): (Build, Board), out: &Path) -> Invocation {
     Invocation::program(Build::Dev.program("os-image"))
         .args(["package", "--compression", build.compression()])
-        .args(["--corebox".into(), build.program("corebox")])
+        .args(["--corebox".into(), build.program_for(board, "corebox")])
         .args(["--out".as_ref(), out])
 }
 
 /// Returns the command that builds an image with the programs of `build`.
-pub(crate) fn image_of(build: Build, flavour: &str, out: &Path, key: &Path) -> Invocation {
+pub(crate) fn image_of(
+    (build, board): (Build, Board),
+    flavour: &str,
+    out: &Path,
+    key: &Path,
+) -> Invocation {
     Invocation::program(Build::Dev.program("os-image"))
         .args(["build", "--flavour", flavour, "--compression", build.compression()])
-        .args(["--corebox".into(), build.program("corebox")])
-        .args(["--init".into(), build.program("corebox-init")])
+        .args(["--corebox".into(), build.program_for(board, "corebox")])
+        .args(["--init".into(), build.program_for(board, "corebox-init")])
         .args(["--out".as_ref(), out])
         .args(["--tree-cache".into(), trees()])
         .args(["--update-key".as_ref(), key])

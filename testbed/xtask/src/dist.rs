@@ -3,10 +3,29 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use crate::board::Board;
 use crate::build::{self, Build, UPDATE_KEY};
 use crate::formats::{self, Format};
-use crate::nextest;
 use crate::run::{Failure, Invocation, root, say, split_flags};
+use crate::{macos, nextest};
+
+/// Platforms that get files.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Platforms {
+    /// Without any, it is that of this computer.
+    pub(crate) boards: BTreeSet<Board>,
+    pub(crate) has_macos: bool,
+}
+
+impl Platforms {
+    pub(crate) fn boards(&self) -> Vec<Board> {
+        if self.boards.is_empty() {
+            vec![Board::OWN]
+        } else {
+            self.boards.iter().copied().collect()
+        }
+    }
+}
 
 /// Flags of `cargo xtask dist`.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -19,6 +38,7 @@ pub(crate) struct Dist {
     trust: Vec<PathBuf>,
     /// Formats of the disk. Without any, it is qcow2.
     formats: Vec<Format>,
+    platforms: Platforms,
 }
 
 impl Dist {
@@ -30,6 +50,8 @@ impl Dist {
                 || words.next().ok_or_else(|| Failure::Usage(format!("`{flag}` needs a value")));
             match flag {
                 "--locked" => dist.packages = Some("locked"),
+                "--boards" => dist.platforms.boards.extend(Board::parse(value()?)?),
+                "--macos" => dist.platforms.has_macos = true,
                 "--version" => version = Some(value()?.to_owned()),
                 "--key" => key = Some(lasting(value()?)?),
                 "--trust" => dist.trust.push(existing(value()?)?),
@@ -54,48 +76,37 @@ impl Dist {
         key: &Path,
         trust: &[PathBuf],
         formats: &[Format],
+        platforms: Platforms,
     ) -> Self {
         let release = Some((version.to_owned(), key.to_owned()));
-        Self { packages: Some("kept"), release, trust: trust.to_vec(), formats: formats.to_vec() }
+        Self {
+            packages: Some("kept"),
+            release,
+            trust: trust.to_vec(),
+            formats: formats.to_vec(),
+            platforms,
+        }
     }
 
     /// Writes the files to [`Build::dist_folder`]. With [`Build::Dev`] the steps are the same, but take the programs
     /// and packages of the other suites, and compress fast.
     pub(crate) fn build(&self, build: Build) -> Result<(), Failure> {
-        let out = build.dist_folder();
-        let key =
-            self.release.as_ref().map_or_else(|| root().join(UPDATE_KEY), |(_, key)| key.clone());
-        let version = || self.release.iter().flat_map(|(version, _)| ["--os-version", version]);
-        let trust = self.trust.iter().flat_map(|file| ["--trust".as_ref(), file.as_path()]);
-        match build {
-            Build::Dev => build::programs(&["corebox", "corebox-init"])?,
-            Build::Release => build::released()?,
+        let boards = self.platforms.boards();
+        for board in boards.iter().copied() {
+            match build {
+                Build::Dev => build::programs_for(board, &["corebox", "corebox-init"])?,
+                Build::Release => build::released_for(board)?,
+            }
         }
+        let mut client = self.platforms.has_macos.then(|| macos::build(build)).transpose()?;
         build::programs(&["os-image"])?;
+
         // Files with the version in their names would stay.
-        std::fs::remove_dir_all(&out).ok();
-        let packages = match build {
-            Build::Dev => "kept",
-            Build::Release => self.packages.unwrap_or("served"),
-        };
-        let image = build::image_of(build, "production", &out, &key);
-        image.args(["--live", "--packages", packages]).args(version()).args(trust).run()?;
-        build::package_of(build, &out).args(version()).run()?;
-        let program = out.join("corebox");
-        std::fs::copy(build.program("corebox"), &program)
-            .map_err(|error| Failure::Start(format!("copy to {}", program.display()), error))?;
-        list_crates(&out.join("components.tsv"))?;
-        formats::write(&self.formats, &out, build)?;
-        formats::list_sums(&out)?;
-        if is_private(&key) {
-            formats::sign(&out, &program, &key)?;
-        } else {
-            say("the key is a public one, so no file is signed");
+        std::fs::remove_dir_all(build.dist_folder()).ok();
+        for board in boards {
+            self.write((build, board), client.take())?;
         }
-        say("the suite `cli` runs on the program");
-        nextest::command("run", "--test cli").env("COREBOX_BIN", &program).run()?;
-        let bytes = std::fs::metadata(&program).map_or(0, |file| file.len());
-        say(&format!("{} is ready; corebox has {} KiB", out.display(), bytes >> 10));
+
         if self.release.is_none() {
             say(&format!(
                 "It is for development only: `cargo clean` deletes its key, {UPDATE_KEY}. See docs/operate/release.md."
@@ -103,12 +114,59 @@ impl Dist {
         }
         Ok(())
     }
+
+    /// Writes the files of one board, and tests its program. `client` is that for macOS.
+    fn write(
+        &self,
+        (build, board): (Build, Board),
+        client: Option<PathBuf>,
+    ) -> Result<(), Failure> {
+        let out = board.directory(&build.dist_folder());
+        let key =
+            self.release.as_ref().map_or_else(|| root().join(UPDATE_KEY), |(_, key)| key.clone());
+        let version = || self.release.iter().flat_map(|(version, _)| ["--os-version", version]);
+        let trust = self.trust.iter().flat_map(|file| ["--trust".as_ref(), file.as_path()]);
+        let packages = match build {
+            Build::Dev => "kept",
+            Build::Release => self.packages.unwrap_or("served"),
+        };
+
+        let image = build::image_of((build, board), "production", &out, &key);
+        let image = image.args(["--live", "--packages", packages]).args(version()).args(trust);
+        board.emulated(image)?.run()?;
+        board.emulated(build::package_of((build, board), &out).args(version()))?.run()?;
+
+        let program = out.join("corebox");
+        let client = client.map(|built| (built, out.join("corebox-macos")));
+        for (built, place) in
+            client.into_iter().chain([(build.program_for(board, "corebox"), program.clone())])
+        {
+            std::fs::copy(built, &place).map_err(formats::failed(&place))?;
+        }
+        list_crates(&out.join("components.tsv"), board)?;
+        formats::write(&self.formats, &out, build)?;
+
+        formats::list_sums(&out)?;
+        if is_private(&key) {
+            formats::sign(&out, board, &key)?;
+        } else {
+            say("the key is a public one, so no file is signed");
+        }
+
+        say("the suite `cli` runs on the program");
+        board
+            .emulated(nextest::command("run", "--test cli").env("COREBOX_BIN", &program))?
+            .run()?;
+        let bytes = std::fs::metadata(&program).map_or(0, |file| file.len());
+        say(&format!("{} is ready; corebox has {} KiB", out.display(), bytes >> 10));
+        Ok(())
+    }
 }
 
 /// Adds the crates of both programs to the image's list of packages. Macros and build scripts are not in them.
-fn list_crates(list: &Path) -> Result<(), Failure> {
+fn list_crates(list: &Path, board: Board) -> Result<(), Failure> {
     let tree = "tree --locked -p corebox -p init --edges normal,no-proc-macro --prefix none --format {p}|{l}";
-    let tree = Invocation::cargo(tree).text()?;
+    let tree = Invocation::cargo(tree).args(["--target", &board.target()]).text()?;
     let rows = tree.lines().filter_map(|line| {
         let (package, license) = line.trim_end_matches(" (*)").split_once('|')?;
         let mut words = package.split(' ');

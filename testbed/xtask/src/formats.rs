@@ -3,14 +3,15 @@
 use std::fs::{self, File};
 use std::path::Path;
 
+use crate::board::Board;
 use crate::build::Build;
 use crate::run::{Failure, Invocation};
 
 const IMAGE: &str = "corebox.img";
 
 /// Endings of the files that get a signature.
-const SIGNED: [&str; 9] =
-    [".zst", ".qcow2", ".vhd", ".vmdk", ".tar.gz", ".iso", ".initrd", "vmlinuz", SUMS];
+const SIGNED: [&str; 10] =
+    [".zst", "kexec.tar", ".qcow2", ".vhd", ".vmdk", ".tar.gz", ".iso", ".initrd", "vmlinuz", SUMS];
 const SUMS: &str = "SHA256SUMS";
 
 /// Format of the disk.
@@ -112,16 +113,14 @@ pub(crate) fn list_sums(out: &Path) -> Result<(), Failure> {
 }
 
 /// Signs that list and each image.
-pub(crate) fn sign(out: &Path, corebox: &Path, key: &Path) -> Result<(), Failure> {
+pub(crate) fn sign(out: &Path, board: Board, key: &Path) -> Result<(), Failure> {
     let files: Vec<_> =
         fs::read_dir(out).map_err(failed(out))?.flatten().map(|file| file.path()).collect();
     for file in
         files.iter().filter(|file| SIGNED.iter().any(|end| file.to_string_lossy().ends_with(end)))
     {
-        Invocation::program(corebox)
-            .args(["omahad", "sign"])
-            .args([file, Path::new("--key"), key])
-            .run()?;
+        let omahad = Invocation::program(out.join("corebox")).args(["omahad", "sign"]);
+        board.emulated(omahad.args([file, Path::new("--key"), key]))?.run()?;
     }
     Ok(())
 }

@@ -3,6 +3,7 @@
 use std::fs;
 use std::num::NonZeroU16;
 
+use crate::board::Board;
 use crate::run::{Failure, Invocation, root, say};
 
 /// Coverage for libFuzzer, as `cargo fuzz` requests it, but with a stable compiler. These flags replace those
@@ -12,8 +13,6 @@ const FLAGS: &str = "--cfg tokio_unstable --cfg fuzzing -C passes=sancov-module 
      -C llvm-args=-sanitizer-coverage-inline-8bit-counters \
      -C llvm-args=-sanitizer-coverage-pc-table -C llvm-args=-sanitizer-coverage-trace-compares \
      -C codegen-units=1";
-
-const PROGRAM: &str = "target/fuzz/x86_64-unknown-linux-gnu/debug/fuzz";
 
 /// Inputs that take longer are failures, in seconds.
 const TIME_LIMIT: u32 = 10;
@@ -46,7 +45,7 @@ pub(crate) fn run(rest: &[&str]) -> Result<(), Failure> {
     Invocation::cargo("build --manifest-path testbed/fuzz/Cargo.toml --target-dir target/fuzz")
         .env("RUSTFLAGS", FLAGS)
         .run()?;
-    Invocation::program(root().join(PROGRAM))
+    Invocation::program(root().join(format!("target/fuzz/{}/debug/fuzz", Board::OWN.target())))
         .args([&inputs])
         .args([
             format!("-max_total_time={}", u32::from(minutes.get()) * 60),

@@ -124,14 +124,15 @@ It needs root, like the image. docs/operate/kubernetes.md says how machines get 
         usage: "[--quick | --rest | --prepare | --soak] [SUITE…] [-- FILTER…]",
         about: "Run the test suites, or those that are named",
         more: "\
-Suites, cheapest first: check unit tidy cli tour cluster netns sim nodes dist kubernetes vm soak
+Suites, cheapest first: check unit tidy cli tour cluster netns sim nodes dist kubernetes vm cross soak
 
   cargo xtask test --quick              those that need neither root nor an installation
-  cargo xtask test --rest               the others, without soak
+  cargo xtask test --rest               the others, without cross and soak
   cargo xtask test                      both of these
   cargo xtask test --prepare            only install and build what they need
   cargo xtask test --soak               all of them
   cargo xtask test soak --release       soak, with the program that `dist` builds
+  cargo xtask test cross                unit and cli on the other board, and the link for macOS
   cargo xtask test tidy cli             two of them
   cargo xtask test netns -- no_way_out  the cases whose names contain this
 
@@ -308,31 +309,37 @@ The inputs stay in target/fuzz, and the next run begins with them. An input that
     },
     Verb {
         name: "lock",
-        usage: "",
+        usage: "[--boards NAMES]",
         about: "Renew os-image/packages.lock with the Debian packages that the archive serves now",
         more: "\
+  --boards NAMES   amd64, arm64, or both with a comma; arm64 has packages-arm64.lock [default: this computer's]
+
 No other verb writes to it: each build leaves the lock of its own packages beside its image. Commit the
 new one, and `cargo xtask dist --locked` builds with exactly these packages, for as long as the archive
 serves them or target/os-tree keeps them.",
     },
     Verb {
         name: "dist",
-        usage: "[--version V --key FILE] [--trust FILE]… [--format NAMES] [--locked]",
+        usage: "[--version V --key FILE] [--trust FILE]… [--format NAMES] [--boards NAMES] [--macos] [--locked]",
         about: "Build what is given to others: the released program, its Debian package, the production image",
         more: "\
   --version V    version of the release; without it the result is for development only
   --key FILE     private key that signs it, outside target/; `omahad key` makes one. With a public key, nothing is signed
   --trust FILE   further public key whose updates the image accepts
   --format NAMES formats of the disk, with commas: raw, qcow2, vhd, vmdk, gce, or all [default: qcow2]
+  --boards NAMES amd64, arm64, or both with a comma; another than this computer's needs Linux 6.7 [default: this computer's]
+  --macos        add the client for macOS
   --locked       refuse Debian packages that os-image/packages.lock does not name
 
-All of it is in target/dist:
+The files for amd64 are in target/dist, and those for arm64 in target/dist/arm64:
 
   corebox                      the program
-  corebox_VERSION_amd64.deb    the program with its applets, man pages, completions and services, for
-                               `apt install ./corebox_VERSION_amd64.deb`
+  corebox-macos                the client for a Mac with Apple silicon
+  corebox_VERSION_BOARD.deb    the program with its applets, man pages, completions and services, for
+                               `apt install ./corebox_VERSION_BOARD.deb`
   corebox.img                  the image, with the packages that the archive serves now
   corebox.iso, corebox.ipxe    the system that runs from memory; the script needs vmlinuz and corebox-pxe.initrd
+  kexec.tar                    on arm64, which has no ISO: the program by which `machine install` leaves the old system
   SHA256SUMS, *.sig            checksums of all files; signatures of this list and of the images
   packages.lock                those packages, with versions and SHA-256
   components.tsv               all packages and crates, with versions and licenses; copyright.txt has the packages' texts
@@ -352,6 +359,8 @@ The build fails if the system does not fit the slots and the EFI system partitio
   --former-key FILE   public key that has signed the feed so far [default: the text of COREBOX_FORMER_KEY]
   --any-key           sign although the last image does not trust the key; each machine needs it by hand
   --format NAMES      formats of the disk, as for `dist`
+  --boards NAMES      boards, as for `dist`; one that has a feed at the place is always built
+  --macos             add the client for macOS
   --version V         build this version, even without a change [default: raise the last number]
   --floor V           machines with an older version than V install V first; `none` ends that
   --withdraw V        build nothing, and offer V no longer

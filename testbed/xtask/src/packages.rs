@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use crate::board::Board;
 use crate::mirror::{self, KEYRING};
 use crate::run::{Failure, Invocation, root, say};
 use crate::sudo::{has_root, is_root};
@@ -25,6 +26,12 @@ pub(crate) enum Need {
     Drives,
     /// Virtual machines.
     Machines,
+    /// Those of a certain board.
+    MachinesOf(Board),
+    /// C compiler and linker for a board.
+    Compiler(Board),
+    /// Installer of Python's packages.
+    Pip,
     /// Boots by PXE, drives of cloud-init, and the disk of a rented server.
     Platforms,
     /// Way from a lab to the internet.
@@ -107,7 +114,23 @@ impl Need {
                 ("dosfstools", "/usr/sbin/mkfs.vfat"),
                 ("genisoimage", "/usr/bin/genisoimage"),
             ],
-            Self::Machines => &[
+            Self::Machines => Self::MachinesOf(Board::OWN).packages(),
+            Self::Compiler(Board::Amd64) => &[
+                ("gcc-x86-64-linux-gnu", "/usr/bin/x86_64-linux-gnu-gcc"),
+                ("libc6-dev-amd64-cross", "/usr/x86_64-linux-gnu/lib/libc.a"),
+            ],
+            Self::Compiler(Board::Arm64) => &[
+                ("gcc-aarch64-linux-gnu", "/usr/bin/aarch64-linux-gnu-gcc"),
+                ("libc6-dev-arm64-cross", "/usr/aarch64-linux-gnu/lib/libc.a"),
+            ],
+            Self::Pip => &[("python3-pip", "/usr/bin/pip3")],
+            Self::MachinesOf(Board::Arm64) => &[
+                ("qemu-system-arm", "/usr/bin/qemu-system-aarch64"),
+                ("qemu-utils", "/usr/bin/qemu-img"),
+                ("qemu-efi-aarch64", "/usr/share/AAVMF/AAVMF_CODE.fd"),
+                ("curl", "/usr/bin/curl"),
+            ],
+            Self::MachinesOf(Board::Amd64) => &[
                 ("qemu-system-x86", "/usr/bin/qemu-system-x86_64"),
                 ("qemu-utils", "/usr/bin/qemu-img"),
                 ("ovmf", "/usr/share/OVMF/OVMF_CODE_4M.fd"),
@@ -339,7 +362,7 @@ fn missing(needs: &[Need]) -> Vec<&'static str> {
     let mut missing: Vec<_> =
         wanted.filter(|(_, file)| !Path::new(file).exists()).map(|(package, _)| *package).collect();
     // Both QEMU packages need the same version, and a newer `qemu-utils` may be installed.
-    if missing.contains(&"qemu-system-x86") {
+    if missing.iter().any(|package| package.starts_with("qemu-system-")) {
         missing.push("qemu-utils");
     }
     missing.sort_unstable();
@@ -349,7 +372,7 @@ fn missing(needs: &[Need]) -> Vec<&'static str> {
 
 /// Adds the version of this Debian release to QEMU packages, because newer ones may be installed.
 fn pinned(package: &str) -> String {
-    if !package.starts_with("qemu-") {
+    if !package.starts_with("qemu-") || package.starts_with("qemu-efi-") {
         return package.to_owned();
     }
     let release = std::fs::read_to_string("/etc/os-release").unwrap_or_default();

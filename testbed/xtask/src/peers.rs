@@ -13,12 +13,14 @@
 //!   target/peers/postgres      that of PostgreSQL alone, for `try`
 //!   target/peers/patroni       that of the manual's Patroni
 //!   target/peers/stock*        disks of a rented server with Debian
+//!   target/peers/qemu-user     emulator for the programs of the other board
 //! ```
 //! Debian's packages have the revision that the archive serves, and apt verifies them. The other one has a
 //! fixed checksum.
 
 use std::path::PathBuf;
 
+use crate::board::Board;
 use crate::mirror;
 use crate::packages::{self, Need};
 use crate::run::{Failure, Invocation, root, say};
@@ -43,12 +45,12 @@ enum Source {
 
 const DEBIAN_12: Source = Source::Debian("bookworm");
 
-/// Script for [`Source::Debian`]. `$4` is the directory with apt's sources. No peer enters the image, so its
-/// mirror may lag.
+/// Script for [`Source::Debian`]. `$4` is the directory with apt's sources, and `$5` the board. No peer enters the
+/// image, so its mirror may lag.
 const FROM_DEBIAN: &str = "apt=$4 && mkdir -p \"$apt/lists/partial\" && \
     for verb in update \"download $3\"; do \
         apt-get -qq -o Acquire::Check-Valid-Until=false -o Dir::Etc::sourcelist=\"$apt/sources.list\" \
-            -o Dir::State=\"$apt\" -o Dir::State::status=/dev/null -o Dir::Cache=\"$apt\" $verb; \
+            -o Dir::State=\"$apt\" -o Dir::State::status=/dev/null -o Dir::Cache=\"$apt\" -o APT::Architectures=$5 $verb; \
     done && dpkg -x *.deb tree";
 
 const PEERS: [Peer; 3] = [
@@ -113,6 +115,22 @@ pub(crate) fn newest() -> Result<(), Failure> {
     if NEWEST.program().exists() { Ok(()) } else { NEWEST.download() }
 }
 
+/// Downloads and unpacks the emulator for the programs of a board if it is missing. Returns its path.
+pub(crate) fn emulator(board: Board) -> Result<PathBuf, Failure> {
+    let program = match board {
+        Board::Amd64 => "qemu-x86_64",
+        Board::Arm64 => "qemu-aarch64",
+    };
+    // From Debian 13 on it is static, and so runs in a tree of the other board.
+    let peer =
+        Peer { name: "qemu-user", program, package: "qemu-user", source: Source::Debian("trixie") };
+
+    if !peer.program().exists() {
+        peer.download()?;
+    }
+    Ok(peer.program())
+}
+
 /// Downloads and unpacks the missing versions of etcd for tests.
 pub(crate) fn unpack() -> Result<(), Failure> {
     PEERS.iter().filter(|peer| !peer.program().exists()).try_for_each(Peer::download)
@@ -164,18 +182,19 @@ pub(crate) fn patroni() -> Result<(), Failure> {
     say("making the image of Patroni");
     mirror::write_sources("trixie", &apt)?;
     let inputs = [apt.join("sources.list"), root().join("docs/operate/patroni/Dockerfile")];
-    make(directory, "applications/images/patroni.sh", inputs)
+    make(directory, ("applications/images/patroni.sh", Board::OWN), inputs)
 }
 
 /// Makes the disk of a rented server if it is missing. `initrd` is the package that makes its initrd.
-pub(crate) fn stock(name: &str, initrd: &str) -> Result<(), Failure> {
+pub(crate) fn stock(name: &str, initrd: &str, board: Board) -> Result<(), Failure> {
     let (directory, apt) = (folder().join(name), folder().join("apt-trixie"));
     if directory.exists() {
         return Ok(());
     }
     say("installing Debian on the disk of a server");
     mirror::write_sources("trixie", &apt)?;
-    make(directory, "stock/build.sh", [apt.join("sources.list"), initrd.into()])
+    let arguments = [apt.join("sources.list"), initrd.into(), board.to_string().into()];
+    make(directory, ("stock/build.sh", board), arguments)
 }
 
 fn make_images(directory: PathBuf, gitea: Option<PathBuf>) -> Result<(), Failure> {
@@ -183,7 +202,7 @@ fn make_images(directory: PathBuf, gitea: Option<PathBuf>) -> Result<(), Failure
     mirror::write_sources("bookworm", &apt)?;
     make(
         directory,
-        "applications/images/build.sh",
+        ("applications/images/build.sh", Board::OWN),
         [apt.join("sources.list")].into_iter().chain(gitea),
     )
 }
@@ -191,14 +210,14 @@ fn make_images(directory: PathBuf, gitea: Option<PathBuf>) -> Result<(), Failure
 /// Runs a script of `testbed/inputs` as root, in a directory that gets its name only after a success.
 fn make(
     directory: PathBuf,
-    recipe: &str,
+    (recipe, board): (&str, Board),
     arguments: impl IntoIterator<Item = PathBuf>,
 ) -> Result<(), Failure> {
     let script = "mkdir -p -m 700 \"$0.new\"; cd \"$0.new\"; sh \"$@\"; mv \"$0.new\" \"$0\"";
     let build = Invocation::line("sh -euc")
         .args([script])
         .args([directory, root().join("testbed/inputs").join(recipe)]);
-    let output = build.args(arguments).privileged().run_shown()?;
+    let output = board.emulated(build.args(arguments).privileged())?.run_shown()?;
     output.status.success().ok_or_else(|| Failure::Invocation(recipe.to_owned()))
 }
 
@@ -237,7 +256,7 @@ impl Peer {
         let shell =
             Invocation::line("sh -euc").args([&script, "sh"]).args([folder().join(self.name)]);
         let shell = shell.env("APT_CONFIG", root().join("os-image/apt.conf"));
-        shell.args([self.program, self.package]).args([apt]).run().map_err(|_| {
+        shell.args([self.program, self.package]).args([apt]).args([Board::OWN.to_string()]).run().map_err(|_| {
             Failure::First(format!(
                 "cannot fetch and verify the package {}\nhint: check the network, or put its program at {}",
                 self.package,

@@ -3,6 +3,7 @@
 
 use std::path::PathBuf;
 
+use crate::board::Board;
 use crate::build::{UPDATE_KEY, trees};
 use crate::run::{Failure, Invocation, root, say};
 
@@ -83,6 +84,10 @@ fn has(commit: &str, name: &str) -> bool {
 }
 
 fn build(commit: &str, script: &str) -> Result<(), Failure> {
+    if Board::OWN != Board::Amd64 {
+        return Err(Failure::First("the released versions run only on x86-64".to_owned()));
+    }
+
     let has_commit =
         || Invocation::line("git cat-file -e").args([format!("{commit}^{{commit}}")]).silently();
     // A shallow clone can fetch the missing history.

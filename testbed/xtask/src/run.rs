@@ -105,6 +105,11 @@ impl Invocation {
         self
     }
 
+    /// Makes its words the last arguments of another command.
+    pub(crate) fn behind(self, start: Self) -> Self {
+        Self { words: [start.words, self.words].concat(), ..self }
+    }
+
     /// Sets an environment variable.
     pub(crate) fn env(mut self, name: &'static str, value: impl AsRef<OsStr>) -> Self {
         self.environment.push((name, value.as_ref().to_owned()));
@@ -219,7 +224,9 @@ impl Invocation {
     }
 
     fn shown(&self) -> String {
-        let words: Vec<_> = self.words.iter().map(|word| word.to_string_lossy()).collect();
+        let words = self.words.iter().map(|word| word.to_string_lossy());
+        let words: Vec<_> =
+            words.map(|it| if it.starts_with('\n') { "SCRIPT".into() } else { it }).collect();
         let program = words.first().map_or("", |word| word.rsplit('/').next().unwrap_or(word));
         let words: Vec<_> =
             std::iter::once(program).chain(words.iter().skip(1).map(AsRef::as_ref)).collect();

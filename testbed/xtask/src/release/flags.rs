@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 
 use super::place::Place;
+use crate::board::Board;
 use crate::build::Build;
-use crate::dist::{existing, lasting};
+use crate::dist::{Platforms, existing, lasting};
 use crate::formats::Format;
 use crate::run::{Failure, split_flags};
 
@@ -26,6 +27,7 @@ pub(super) struct Flags {
     pub(super) former_key: Option<PathBuf>,
     pub(super) trust: Vec<PathBuf>,
     pub(super) formats: Vec<Format>,
+    pub(super) platforms: Platforms,
     pub(super) version: Option<String>,
     pub(super) floor: Option<String>,
     pub(super) withdraw: Option<String>,
@@ -53,6 +55,8 @@ impl Flags {
                 "--former-key" => flags.former_key = Some(existing(value()?)?),
                 "--trust" => flags.trust.push(existing(value()?)?),
                 "--format" => flags.formats.extend(Format::parse(value()?)?),
+                "--boards" => flags.platforms.boards.extend(Board::parse(value()?)?),
+                "--macos" => flags.platforms.has_macos = true,
                 "--version" => flags.version = given(value()?),
                 "--floor" => flags.floor = given(value()?),
                 "--withdraw" => flags.withdraw = given(value()?),
@@ -91,6 +95,7 @@ impl Flags {
             former_key: None,
             trust: Vec::new(),
             formats: Vec::new(),
+            platforms: Platforms::default(),
             version: None,
             floor: None,
             withdraw: None,

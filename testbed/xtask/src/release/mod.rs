@@ -17,18 +17,18 @@ use std::path::{Path, PathBuf};
 use self::flags::{Flags, Step};
 pub(crate) use self::keys::KEY_VARIABLE;
 use self::keys::{FORMER_VARIABLE, PrivateKey, SPARE_VARIABLE};
+use crate::board::Board;
 use crate::build::{self, Build};
-use crate::dist::Dist;
+use crate::dist::{Dist, Platforms};
 use crate::formats::failed;
 use crate::nextest;
 use crate::packages::{self, Need};
 use crate::run::{Failure, Invocation, root, say};
 
+/// Feed for amd64. [`Board::file`] gives the others.
 const FEED: &str = "stable.json";
 /// Second copy of the feed. A release page replaces a file by deleting it first.
 const COPY: &str = "stable.json.copy";
-/// Files that are replaced. Each other one has its version in its name.
-const CHANGING: [&str; 3] = [FEED, COPY, "update-key.pub.pem"];
 
 /// Files and directories in `target/channel`.
 const PUBLIC_KEY: &str = "key.pub.pem";
@@ -97,6 +97,16 @@ pub(crate) fn run(words: &[&str]) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Returns `true` for a file that is replaced. Each other one has its version in its name.
+fn is_changing(name: &str) -> bool {
+    name == "update-key.pub.pem" || board_of_feed(name).is_some()
+}
+
+/// Returns the board of a feed, or of its copy.
+fn board_of_feed(name: &str) -> Option<Board> {
+    Board::ALL.into_iter().find(|board| [FEED, COPY].iter().any(|it| board.file(it) == name))
+}
+
 fn omahad(verb: &str) -> Invocation {
     omahad_of(&Build::Dev.program("corebox"), verb)
 }
@@ -127,15 +137,25 @@ impl Release {
         Ok(path)
     }
 
-    /// Fetches the present feed. Returns the names of the place's files, or `None` if that does not exist yet.
+    /// Returns the platforms of the next version. A board that has a feed stays, since its machines wait for updates.
+    fn platforms(&self, names: &[String]) -> Platforms {
+        let mut platforms = self.flags.platforms.clone();
+        platforms.boards.extend(names.iter().filter_map(|name| board_of_feed(name)));
+        platforms
+    }
+
+    /// Fetches the present feeds. Returns the names of the place's files, or `None` if that does not exist yet.
     fn fetch_feed(&self) -> Result<Option<Vec<String>>, Failure> {
         let (names, last) = (self.flags.place.list()?, self.work.join(LAST));
-        let has = |name: &&str| names.iter().flatten().any(|own| own == name);
-        fs::remove_file(last.join(FEED)).ok();
+        let has = |name: &String| names.iter().flatten().any(|own| own == name);
 
-        if let Some(name) = [FEED, COPY].into_iter().find(has) {
-            self.flags.place.get(name, &last)?;
-            fs::rename(last.join(name), last.join(FEED)).map_err(failed(&last))?;
+        for board in Board::ALL {
+            let feed = last.join(board.file(FEED));
+            fs::remove_file(&feed).ok();
+            if let Some(name) = [FEED, COPY].map(|name| board.file(name)).into_iter().find(has) {
+                self.flags.place.get(&name, &last)?;
+                fs::rename(last.join(name), feed).map_err(failed(&last))?;
+            }
         }
         Ok(names)
     }
@@ -165,6 +185,7 @@ impl Release {
         self.check_sources()?;
         self.fresh(LAST)?;
         let names = self.fetch_feed()?;
+        let platforms = self.platforms(names.as_deref().unwrap_or_default());
         let plan = if let Some(version) = &self.flags.withdraw {
             self.plan_withdrawal(&key, version)?
         } else {
@@ -175,7 +196,7 @@ impl Release {
             self.flags.place.try_upload(&self.work)?;
 
             build::programs(&["corebox", "os-image", "testbed"])?;
-            self.plan(&key, &names.unwrap_or_default())?
+            self.plan(&key, &platforms.boards(), &names.unwrap_or_default())?
         };
 
         if let Some(version) = plan.one("build") {
@@ -189,9 +210,9 @@ impl Release {
                 say(&format!("warning: the update may lack a patch or its list of changes: {why}"));
             }
             nextest::ensure()?;
-            Dist::of_plan(version, &key, trust, formats).build(*build)?;
+            Dist::of_plan(version, &key, trust, formats, platforms.clone()).build(*build)?;
             if self.flags.has_trial {
-                self.try_update(version, plan.one("image"))?;
+                self.try_update(version, &platforms.boards(), &plan)?;
             }
         } else if self.flags.floor.is_some() {
             return Err(Failure::First(
@@ -218,7 +239,15 @@ impl Release {
     /// Without such a program it builds one.
     fn plan_withdrawal(&self, key: &Path, version: &str) -> Result<Plan, Failure> {
         let published = || -> Result<Plan, Failure> {
-            let line = signer::find(&self.work.join(LAST).join(FEED), key, version)?;
+            let find = |board: Board| {
+                signer::find(&self.work.join(LAST).join(board.file(FEED)), key, version)
+            };
+            // A program from before the first good version of a board would leave that feed as it is.
+            if self.work.join(LAST).join(Board::OTHER.file(FEED)).exists() {
+                find(Board::OTHER)?;
+            }
+
+            let line = find(Board::OWN)?;
             Invocation::line("install").args([self.fetch(&line)?, self.work.join(SIGNER)]).run()?;
             Ok(Plan(format!("signer {line}\n")))
         };
@@ -229,24 +258,27 @@ impl Release {
         })
     }
 
-    fn plan(&self, key: &Path, names: &[String]) -> Result<Plan, Failure> {
-        let trial: &[_] = &[Need::Network, Need::Machines, Need::Drives, Need::FileServer];
-        let trial = if self.flags.has_trial { trial } else { &[] };
+    fn plan(&self, key: &Path, boards: &[Board], names: &[String]) -> Result<Plan, Failure> {
+        let mut trial = vec![Need::Network, Need::Machines, Need::Drives, Need::FileServer];
+        trial.extend(boards.iter().copied().map(Need::MachinesOf));
+        let trial = if self.flags.has_trial { &*trial } else { &[] };
         packages::ensure(&[&[Need::Image, Need::Dist, Need::Sandbox], trial].concat())?;
 
-        let used = names.iter().filter_map(|it| it.strip_circumfix("corebox-", ".update"));
         let command = Invocation::program(Build::Dev.program("os-image"))
             .args(["plan".as_ref(), "--update-key".as_ref(), key])
             .args(["--feed".into(), self.work.join(LAST), "--tree-cache".into(), build::trees()])
             .args(self.flags.trust.iter().flat_map(|path| flag("--trust", Some(path))))
             .args(flag("--former-key", self.flags.former_key.as_ref()))
-            .args(used.map(|version| format!("--used={version}")))
+            .args(boards.iter().map(|board| format!("--board={board}")))
+            .args(self.flags.platforms.has_macos.then_some("--macos"))
+            .args(names.iter().map(|name| format!("--file={name}")))
             .args(flag("--os-version", self.flags.version.as_ref()));
+        let command = boards.iter().try_fold(command, |command, board| board.emulated(command))?;
         command.answer().map(Plan)
     }
 
-    /// Lets a machine update from the last image, through a feed with a key that is made for this trial.
-    fn try_update(&self, version: &str, last_image: Option<&str>) -> Result<(), Failure> {
+    /// Lets a machine of each board update from the last image, through a feed with a key of this trial.
+    fn try_update(&self, version: &str, boards: &[Board], plan: &Plan) -> Result<(), Failure> {
         let (feed, dist) = (self.fresh(TRIAL)?, self.flags.build.dist_folder());
         let [key, public, image] =
             ["key.pem", "key.pub.pem", "disk.img"].map(|name| feed.join(name));
@@ -266,11 +298,17 @@ impl Release {
         let hint = |why| {
             Failure::First(format!("{why}\nhint: `--no-trial` releases without the last image"))
         };
-        let compressed = last_image.map(|line| self.fetch(line)).transpose().map_err(hint)?;
-        let compressed = compressed.unwrap_or_else(|| dist.join("corebox.img.zst"));
-        Invocation::line("zstd -q -d -o").args([&image, &compressed]).run()?;
-        let trial = build::testbed_command(Build::Dev, "try-update", &[version]);
-        trial.args([image, feed.clone(), public]).run()?;
+        for board in boards {
+            let last = plan.one(&format!("image {board}")).map(|line| self.fetch(line)).transpose();
+            let new = board.directory(&dist).join("corebox.img.zst");
+            Invocation::line("zstd -q -d -f -o")
+                .args([&image, &last.map_err(hint)?.unwrap_or(new)])
+                .run()?;
+
+            let trial =
+                build::testbed_command(Build::Dev, "try-update", &[&board.to_string(), version]);
+            trial.args([&image, &feed, &public]).run()?;
+        }
         fs::remove_dir_all(&feed).map_err(failed(&feed))
     }
 
@@ -284,8 +322,13 @@ impl Release {
         let next = self.fresh(NEXT)?;
 
         let sign = if let Some(version) = plan.one("build") {
-            let manifest = fs::read_to_string(build.dist_folder().join("manifest.json"));
-            if !manifest.is_ok_and(|text| text.contains(&format!("\"version\": \"{version}\""))) {
+            let is_built = |board: &Board| {
+                let manifest =
+                    fs::read_to_string(board.directory(&build.dist_folder()).join("manifest.json"));
+                manifest.is_ok_and(|text| text.contains(&format!("\"version\": \"{version}\"")))
+            };
+            if !self.platforms(present.as_deref().unwrap_or_default()).boards().iter().all(is_built)
+            {
                 return Err(Failure::First(format!(
                     "the build of {version} is gone; build it again"
                 )));
@@ -311,9 +354,14 @@ impl Release {
             place.create()?;
         }
         let (fetched, mut new) = (names_in(&self.work.join(LAST))?, names_in(&next)?);
-        new.retain(|name| !fetched.contains(name) && name != FEED);
-        fs::copy(next.join(FEED), next.join(COPY)).map_err(failed(&next))?;
-        for name in new.iter().map(String::as_str).chain([COPY, FEED]) {
+        let feeds: Vec<_> = new.iter().filter_map(|name| board_of_feed(name)).collect();
+        new.retain(|name| !fetched.contains(name) && board_of_feed(name).is_none());
+        for board in &feeds {
+            let [copy, feed] = [COPY, FEED].map(|name| board.file(name));
+            fs::copy(next.join(&feed), next.join(&copy)).map_err(failed(&next))?;
+            new.extend([copy, feed]);
+        }
+        for name in &new {
             say(&format!("uploading {name}"));
             place.put(name, &next)?;
         }
@@ -325,8 +373,14 @@ impl Release {
         }
         if let Some(url) = &self.flags.url {
             say("fetching the feed from its URL");
-            let check = Invocation::line("sh -c").args([IS_SERVED, url]).args([next.join(FEED)]);
-            check.run().map_err(|_| Failure::First("machines cannot use the feed".to_owned()))?;
+            for name in feeds.iter().map(|board| board.file(FEED)) {
+                let url = format!("{}{name}", url.trim_suffix(FEED));
+                let check =
+                    Invocation::line("sh -c").args([IS_SERVED, &url]).args([next.join(name)]);
+                check
+                    .run()
+                    .map_err(|_| Failure::First("machines cannot use the feed".to_owned()))?;
+            }
         }
 
         let change = plan

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::CHANGING;
+use super::is_changing;
 use crate::formats::failed;
 use crate::packages::Need;
 use crate::run::{Failure, Invocation, say};
@@ -135,7 +135,7 @@ impl Place {
                 .fold(Invocation::line("rclone copyto --ignore-times"), |rclone, name| {
                     rclone.env(name, "true")
                 })
-                .args(CHANGING.contains(&name).then_some(NO_CACHE))
+                .args(is_changing(name).then_some(NO_CACHE))
                 .args([path.as_path(), Self::remote_file(remote, name).as_ref()])
                 .run(),
             Self::GitHub(repository) => {

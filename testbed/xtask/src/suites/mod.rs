@@ -91,7 +91,7 @@ fn left_out(selected: &[&Suite]) -> String {
             Tier::Rest,
             "`cargo xtask test --rest` runs them; most need root, and it installs packages",
         ),
-        (Tier::Soak, "`cargo xtask test soak` runs it, in eight hours or more"),
+        (Tier::Soak, "`cargo xtask test cross soak` runs them, in eight hours or more"),
     ];
     let others =
         commands.into_iter().filter(|(tier, _)| selected.iter().all(|suite| suite.tier != *tier));
@@ -252,7 +252,7 @@ mod tests {
         let mut both = [selected(&["--quick"], &[]), selected(&["--rest"], &[])].concat();
         both.sort_unstable();
         assert_eq!(both, selected(&[], &[]));
-        assert_eq!(both.len(), SUITES.len() - 1);
+        assert_eq!(both.len(), SUITES.iter().filter(|suite| suite.tier != Tier::Soak).count());
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! The suite `soak`. It installs and builds only what the selected cases need.
 
 use super::table::{NODES, images, prepare_nodes};
+use crate::board::Board;
 use crate::build::{self, Build};
 use crate::dist::Dist;
 use crate::packages::{self, Need};
@@ -94,11 +95,12 @@ pub(super) fn run(build: Build, cases: &[&str]) -> Result<(), Failure> {
     }
     if selected.contains("soak_install") || selected.contains("soak_guide_leads_the_production") {
         packages::ensure(&[Need::Dist, Need::Platforms])?;
-        peers::stock("stock", "initramfs-tools")?;
+        peers::stock("stock", "initramfs-tools", Board::Amd64)?;
     }
     if selected.contains("soak_install_switches_from_dracut") {
-        peers::stock("stock-dracut", "dracut")?;
+        peers::stock("stock-dracut", "dracut", Board::Amd64)?;
     }
+    prepare_arm64(&selected)?;
     if selected.contains("releases_are_made") {
         // It downloads the packages now, since the test does not get the user's proxy.
         build::image(Build::Dev)?;
@@ -108,4 +110,18 @@ pub(super) fn run(build: Build, cases: &[&str]) -> Result<(), Failure> {
     }
     build::programs(&["corebox"])?;
     nextest::run(build, what, cases)
+}
+
+fn prepare_arm64(selected: &str) -> Result<(), Failure> {
+    if selected.contains("soak_boards") {
+        build::programs_for(Board::Arm64, &["corebox"])?;
+        peers::emulator(Board::Arm64)?;
+    }
+    if selected.contains("soak_arm64") {
+        let machines = Need::MachinesOf(Board::Arm64);
+        packages::ensure(&[Need::Dist, Need::FileServer, Need::Nodes, Need::Platforms, machines])?;
+        build::arm64_images()?;
+        peers::stock("stock-arm64", "initramfs-tools", Board::Arm64)?;
+    }
+    Ok(())
 }

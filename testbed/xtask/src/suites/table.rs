@@ -3,11 +3,12 @@
 use self::Tier::{Quick, Rest, Soak};
 use self::Turn::{Alone, Background, Beside, Foreground, Idle, Late};
 use super::soak;
+use crate::board::Board;
 use crate::build::{self, Build};
 use crate::dist::Dist;
 use crate::packages::Need;
 use crate::run::{Failure, Invocation};
-use crate::{clients, lints, nextest, operate, peers, tour};
+use crate::{clients, lints, macos, nextest, operate, peers, tour};
 
 /// Test suite, or a part of one that has other needs.
 #[derive(Debug)]
@@ -102,6 +103,10 @@ pub(super) const SUITES: &[Suite] = &[
     suite("kubernetes", Rest, Foreground, KUBERNETES, kubernetes),
     suite("sim/seeds", Rest, Background, &[], |cases| file("sim", &not(SIM_QUICK), cases)),
     suite("vm", Rest, Alone, MACHINES, machines),
+    suite("cross/board", Soak, Alone, &[Need::Image, Need::Tools], other_board),
+    suite("cross/macos", Soak, Alone, &[], |cases| {
+        whole(|| macos::build(Build::Dev).map(drop), cases)
+    }),
     suite("soak", Soak, Alone, MACHINES, |cases| soak::run(Build::Dev, cases)),
 ];
 
@@ -154,6 +159,16 @@ fn unit(cases: &[&str]) -> Result<(), Failure> {
         Invocation::cargo("test --quiet --workspace --doc").run()?;
     }
     Ok(())
+}
+
+/// Runs `unit` and `cli` of the other board in an emulator.
+fn other_board(cases: &[&str]) -> Result<(), Failure> {
+    let board = Board::OTHER;
+    build::programs_for(board, &["corebox"])?;
+
+    let tests = nextest::command("run", "--lib --bins --test cli --no-fail-fast").args(cases);
+    let tests = tests.env("COREBOX_BIN", Build::Dev.program_for(board, "corebox"));
+    board.emulated(board.targeted(tests)?)?.run()
 }
 
 /// Runs the cases of a file in `testbed/suites` that are not part of `soak`.
