@@ -6,6 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use base::board::Board;
 use base::sha256::Sha256;
 use serde_json::{Value, json};
 
@@ -19,6 +20,11 @@ pub const IMAGE: &str = "coreos/example";
 
 /// The user `ann` with the password `pw`.
 pub const HTPASSWD: &str = "ann:$2y$04$dwziuiAW3Lr9RhYN5LO7r..rjn8PM.3BhHn4.eFA4tN9sfm26h8mO";
+
+/// Script that fills the layer of [`IMAGE`] from a `/usr`.
+const EXAMPLE: &str =
+    "cp -r \"$0/share/corebox/example\" www && mkdir bin && cp \"$0/bin/busybox\" bin &&
+    for name in cat httpd sh wget; do ln -s busybox bin/$name; done";
 
 const PORT: u16 = 5000;
 /// Timeout for the start and for a request, on a loaded machine.
@@ -100,17 +106,35 @@ fn serve(
 /// Starts the registry, and pushes the image.
 pub fn start(lab: &Lab) -> Result<RunningProgram, LabError> {
     let running = serve(lab, "registry", &public(), json!({}))?;
-    let example =
-        "cp -r \"$0/share/corebox/example\" www && mkdir bin && cp \"$0/bin/busybox\" bin &&
-                   for name in cat httpd sh wget; do ln -s busybox bin/$name; done";
-    let settings = json!({
+    push_image(
+        lab,
+        (IMAGE, "latest"),
+        (EXAMPLE, &crate::nodes::usr::unpacked()?),
+        &example_settings(),
+    )?;
+    Ok(running)
+}
+
+fn example_settings() -> Value {
+    json!({
         "Cmd": ["httpd", "-f", "-p", "80", "-h", "/www"],
         "ExposedPorts": { "80/tcp": {} },
         // As process 1, httpd does not end on SIGTERM.
         "StopSignal": "SIGKILL",
-    });
-    push_image(lab, (IMAGE, "latest"), (example, &crate::nodes::usr::unpacked()?), &settings)?;
-    Ok(running)
+    })
+}
+
+/// Pushes [`IMAGE`] under another name, as an index with a variant from each of these system images.
+pub fn push_variants(lab: &Lab, name: &str, images: &[(Board, &Path)]) -> Result<(), LabError> {
+    let mut manifests = Vec::new();
+    for (board, image) in images {
+        let layer = pack(lab, name, (EXAMPLE, &crate::nodes::usr::unpack(image, false)?))?;
+        let mut variant =
+            push_variant(lab, (name, board.name()), *board, &layer, &example_settings())?;
+        variant["platform"] = json!({"os": "linux", "architecture": board});
+        manifests.push(variant);
+    }
+    push_manifest(lab, (name, "latest"), "index", json!({"manifests": manifests})).map(drop)
 }
 
 /// Pushes an image of busybox whose command is a script.
@@ -222,56 +246,90 @@ pub(crate) fn application_layer(name: &str) -> PathBuf {
     crate::peers().join(format!("applications/{name}.tar"))
 }
 
-/// Pushes an image with one layer. A script fills that, and gets a path as `$0`.
+/// Pushes an image with one layer, which a script fills.
 fn push_image(
     lab: &Lab,
     (name, tag): (&str, &str),
-    (fill, source): (&str, &Path),
+    fill: (&str, &Path),
     settings: &Value,
 ) -> Result<(), LabError> {
+    push_layer(lab, (name, tag), &pack(lab, name, fill)?, settings)
+}
+
+/// Returns the archive of what a script writes. That gets a path as `$0`.
+fn pack(lab: &Lab, name: &str, (fill, source): (&str, &Path)) -> Result<PathBuf, LabError> {
     let dir = &lab.folder(&format!("registry/{name}"))?;
     let pack = format!(
         "mkdir \"$1/box\" && cd \"$1/box\" && {fill} && tar -cf ../layer.tar . && rm -r \"$1/box\""
     );
     Program::line("sh -c").arg(pack).args([source, dir]).run(STEP)?;
-    push_layer(lab, (name, tag), &dir.join("layer.tar"), settings)
+    Ok(dir.join("layer.tar"))
 }
 
 fn push_layer(
     lab: &Lab,
-    (name, tag): (&str, &str),
+    name: (&str, &str),
     layer: &Path,
     settings: &Value,
 ) -> Result<(), LabError> {
+    push_variant(lab, name, Board::OWN, layer, settings).map(drop)
+}
+
+/// Pushes an image for a board, and returns its descriptor.
+fn push_variant(
+    lab: &Lab,
+    (name, tag): (&str, &str),
+    board: Board,
+    layer: &Path,
+    settings: &Value,
+) -> Result<Value, LabError> {
     let dir = &lab.folder(&format!("registry/{name}"))?;
     let layer = push_blob(lab, name, layer, "layer.v1.tar")?;
     let config = json!({
-        "architecture": "amd64",
+        "architecture": board,
         "os": "linux",
         "rootfs": { "type": "layers", "diff_ids": [layer["digest"]] },
         "config": settings,
     });
+
     let config = push_blob(lab, name, &write(dir, "config.json", &config)?, "config.v1+json")?;
-    let kind = format!("{OCI}.manifest.v1+json");
-    let manifest =
-        json!({ "schemaVersion": 2, "mediaType": kind, "config": config, "layers": [layer] });
+    push_manifest(lab, (name, tag), "manifest", json!({"config": config, "layers": [layer]}))
+}
+
+/// Uploads a `manifest` or an `index`, and returns its descriptor.
+fn push_manifest(
+    lab: &Lab,
+    (name, tag): (&str, &str),
+    kind: &str,
+    mut fields: Value,
+) -> Result<Value, LabError> {
+    let kind = format!("{OCI}.{kind}.v1+json");
+    fields["schemaVersion"] = json!(2);
+    fields["mediaType"] = json!(kind);
+
     let put = curl(lab).args(["--header", &format!("Content-Type: {kind}"), "--upload-file"]);
-    let put = put.arg(write(dir, "manifest.json", &manifest)?);
-    put.arg(format!("{}/v2/{name}/manifests/{tag}", url())).run(STEP).map(drop)
+    let put = put.arg(write(&lab.folder(&format!("registry/{name}"))?, "manifest.json", &fields)?);
+    put.arg(format!("{}/v2/{name}/manifests/{tag}", url())).run(STEP)?;
+    Ok(descriptor(&kind, fields.to_string().as_bytes()))
+}
+
+fn descriptor(kind: &str, bytes: &[u8]) -> Value {
+    let digest = format!("sha256:{}", hex::encode(Sha256::digest(bytes)));
+    json!({ "mediaType": kind, "digest": digest, "size": bytes.len() })
 }
 
 /// Uploads a file, and returns its descriptor.
 fn push_blob(lab: &Lab, name: &str, path: &Path, kind: &str) -> Result<Value, LabError> {
     let bytes = fs::read(path).map_err(LabError::file("read", path))?;
-    let digest = format!("sha256:{}", hex::encode(Sha256::digest(&bytes)));
+    let blob = descriptor(&format!("{OCI}.{kind}"), &bytes);
     let begin = curl(lab).args(["--request", "POST", "--write-out", "%header{location}"]);
     let location = begin.arg(format!("{}/v2/{name}/blobs/uploads/", url())).run(STEP)?;
     curl(lab)
         .arg("--upload-file")
         .arg(path)
-        .arg(format!("{location}&digest={digest}"))
+        .arg(format!("{location}&digest={}", blob["digest"].as_str().unwrap_or_default()))
         .run(STEP)?;
-    Ok(json!({ "mediaType": format!("{OCI}.{kind}"), "digest": digest, "size": bytes.len() }))
+    Ok(blob)
 }
 
 fn curl(lab: &Lab) -> Program {

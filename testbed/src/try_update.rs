@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use base::board::Board;
 use testbed::cluster::{Cluster, Kind};
 use testbed::error::{LabError, chain};
 use testbed::file_server::FileServer;
@@ -21,6 +22,8 @@ const VERSION: &str = "systemctl is-active --quiet boot-complete.target && \
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Trial {
+    /// Board of the machine
+    board: Board,
     /// Version that the feed offers
     version: String,
     /// Disk image to begin with
@@ -43,7 +46,12 @@ impl Trial {
             FileServer::feed_url(),
             serde_json::json!(key),
         );
-        let spec = Spec { disk: Some(self.disk.clone()), processors: 2, ..Spec::new(1, &config) };
+        let spec = Spec {
+            board: self.board,
+            disk: Some(self.disk.clone()),
+            processors: 2,
+            ..Spec::new(1, &config)
+        };
         cluster.add_machine(Box::new(Vm::create(cluster.lab(), spec)?))?;
 
         let result = self.update(&cluster);

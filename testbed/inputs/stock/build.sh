@@ -1,14 +1,19 @@
 #!/bin/sh
-# Writes `disk.raw`: Debian as a hoster installs it, with sshd and GRUB for both firmwares. Its kernel and initrd are
-# beside it. $1 has apt's sources, and $2 is the package that makes the initrd: `initramfs-tools` or `dracut`.
+# Writes `disk.raw`: Debian as a hoster installs it, with sshd and GRUB for each firmware. Its kernel and initrd are
+# beside it. $1 has apt's sources, $2 is the package that makes the initrd, `initramfs-tools` or `dracut`, and $3 the board.
 set -eu
+
+case $3 in
+amd64) grub=grub-pc-bin,grub-efi-amd64-bin format=x86_64-efi loader=BOOTX64.EFI ;;
+arm64) grub=grub-efi-arm64-bin format=arm64-efi loader=BOOTAA64.EFI ;;
+esac
 
 # A failed run has left them.
 rm -rf --one-file-system tree disk.raw
-mmdebstrap --quiet --mode=root --variant=apt --dpkgopt=force-unsafe-io \
+mmdebstrap --quiet --mode=root --architectures="$3" --skip=check/qemu --variant=apt --dpkgopt=force-unsafe-io \
     --dpkgopt='path-exclude=/usr/share/doc/*' --dpkgopt='path-exclude=/usr/share/locale/*' \
-    --include=linux-image-cloud-amd64,systemd-sysv,systemd-resolved,udev,dbus,openssh-server,iproute2,mdadm,efibootmgr,zstd \
-    --include=grub-pc-bin,grub-efi-amd64-bin,"$2" trixie tree "$1"
+    --include=linux-image-cloud-"$3",systemd-sysv,systemd-resolved,udev,dbus,openssh-server,iproute2,mdadm,efibootmgr,zstd \
+    --include=$grub,"$2" trixie tree "$1"
 
 # With `mirror=A,B` among the kernel's options, the first boot makes an array of two equal partitions.
 cat > tree/mirror.sh <<'END'
@@ -46,17 +51,19 @@ printf '%s\n' size=1M,type=21686148-6449-6E6F-744E-656564454649 size=126M,type=u
     sfdisk --quiet --label gpt disk.raw
 chroot tree sh -euc "mkdir -p /boot/grub; cd /tmp
     image() { grub-mkimage -p '(,gpt3)/boot/grub' part_gpt ext2 normal linux \"\$@\"; }
-    image -O x86_64-efi -o BOOTX64.EFI efi_gop; image -O i386-pc -o core.img biosdisk"
+    image -O $format -o $loader efi_gop; [ $3 = arm64 ] || image -O i386-pc -o core.img biosdisk"
 mformat -i disk.raw@@2M -T 258048 ::
 mmd -i disk.raw@@2M ::/EFI ::/EFI/BOOT
-mcopy -i disk.raw@@2M tree/tmp/BOOTX64.EFI ::/EFI/BOOT
+mcopy -i disk.raw@@2M tree/tmp/$loader ::/EFI/BOOT
 
 # GRUB's first sector names that of its image, 2048, and the image names its own second one.
 put() { dd of=disk.raw bs=1M seek="$1" oflag=seek_bytes conv=notrunc status=none; }
-head -c 440 tree/usr/lib/grub/i386-pc/boot.img | put 0
-put 1048576 < tree/tmp/core.img
-printf '\000\010' | put 92
-printf '\001\010' | put 1049076
+if [ "$3" = amd64 ]; then
+    head -c 440 tree/usr/lib/grub/i386-pc/boot.img | put 0
+    put 1048576 < tree/tmp/core.img
+    printf '\000\010' | put 92
+    printf '\001\010' | put 1049076
+fi
 
 # The array needs the end of the partition.
 mkfs.ext4 -q -F -L stock -d tree -E offset=134217728,nodiscard disk.raw 3000M

@@ -25,7 +25,7 @@ pub(crate) fn unpacked() -> Result<PathBuf, LabError> {
 }
 
 /// Returns the same for the image in a directory. `cleans` removes all others first.
-pub(super) fn unpack(image: &Path, cleans: bool) -> Result<PathBuf, LabError> {
+pub(crate) fn unpack(image: &Path, cleans: bool) -> Result<PathBuf, LabError> {
     let root = crate::lab::root().join(CACHE);
     fs::DirBuilder::new()
         .recursive(true)

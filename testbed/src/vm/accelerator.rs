@@ -5,9 +5,11 @@ use std::path::Path;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use super::{FIRMWARE, QEMU, drive, image, uefi};
+use base::board::Board;
+
+use super::{drive, firmware, image, qemu, uefi};
 use crate::error::{LabError, chain};
-use crate::process::{Lifetime, Program};
+use crate::process::Lifetime;
 use crate::progress::say;
 use crate::wait;
 
@@ -60,11 +62,11 @@ impl Accelerator {
     pub fn probe(self, dir: &Path, timeout: Duration) -> Result<(), LabError> {
         const MEMORY_MIB: u32 = 512;
         let log = dir.join("probe.log");
-        let mut qemu = Program::line(QEMU)
-            .args(self.arguments(MEMORY_MIB))
+        let mut qemu = qemu(Board::OWN)
+            .args(self.arguments(Board::OWN, MEMORY_MIB))
             .args(["-snapshot", "-no-reboot", "-serial", "stdio"])
             .args(drive("disk", &format!("file={},format=raw", image()?.display()), ",bootindex=0"))
-            .args(uefi(&format!("{FIRMWARE}/OVMF_VARS_4M.fd"), &[]))
+            .args(uefi(Board::OWN, firmware(Board::OWN)[1], &[]))
             .start(Lifetime::Owned, &log)?;
         wait::until("the probe boot", timeout, || {
             let console = fs::read(&log).unwrap_or_default();
@@ -75,12 +77,16 @@ impl Accelerator {
     }
 
     /// Returns QEMU's arguments for the CPU and the memory.
-    pub(super) fn arguments(self, memory_mib: u32) -> Vec<String> {
+    pub(super) fn arguments(self, board: Board, memory_mib: u32) -> Vec<String> {
+        let model = match board {
+            Board::Amd64 => "qemu64",
+            Board::Arm64 => "neoverse-n1",
+        };
         let cpu = match self {
             Self::Kvm => "-accel kvm -cpu host".to_owned(),
             // A full cache of translated code is emptied. Large machines run large programs.
             Self::Tcg => {
-                format!("-accel tcg,thread=multi,tb-size={} -cpu qemu64", memory_mib * 2 / 3)
+                format!("-accel tcg,thread=multi,tb-size={} -cpu {model}", memory_mib * 2 / 3)
             }
         };
         format!("{cpu} -m {memory_mib}").split(' ').map(str::to_owned).collect()

@@ -19,6 +19,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use base::board::Board;
 use serde_json::json;
 
 use crate::error::LabError;
@@ -29,18 +30,31 @@ use crate::ssh::Ssh;
 
 /// Timeout for a step that needs only the host's disk.
 const QUICK: Duration = Duration::from_mins(1);
-/// Directory of Debian's firmware package.
-const FIRMWARE: &str = "/usr/share/OVMF";
 
-/// QEMU with the hardware that all machines have.
-const QEMU: &str =
-    "qemu-system-x86_64 -M q35 -nodefaults -no-user-config -display none -device virtio-rng-pci";
+/// Returns QEMU with the hardware that all machines of a board have.
+fn qemu(board: Board) -> Program {
+    let model = match board {
+        Board::Amd64 => "q35",
+        Board::Arm64 => "virt,gic-version=3",
+    };
+    let common = "-nodefaults -no-user-config -display none -device virtio-rng-pci";
+    Program::line(&format!("qemu-system-{} -M {model} {common}", board.cpu()))
+}
+
+/// Returns the code and the first variables of Debian's firmware for a board.
+const fn firmware(board: Board) -> [&'static str; 2] {
+    match board {
+        Board::Amd64 => ["/usr/share/OVMF/OVMF_CODE_4M.fd", "/usr/share/OVMF/OVMF_VARS_4M.fd"],
+        Board::Arm64 => ["/usr/share/AAVMF/AAVMF_CODE.fd", "/usr/share/AAVMF/AAVMF_VARS.fd"],
+    }
+}
 
 /// Hardware and configuration of a virtual machine.
 #[derive(Debug, Clone)]
 pub struct Spec {
     /// Number, which determines name and addresses.
     pub number: u8,
+    pub board: Board,
     /// Cloud-config on the config drive. Without one there is no config drive.
     pub user_data: Option<String>,
     /// Manufacturer in the firmware's tables, by which a system recognises its cloud.
@@ -83,6 +97,7 @@ impl Spec {
     pub fn new(number: u8, user_data: &str) -> Self {
         Self {
             number,
+            board: Board::OWN,
             user_data: Some(user_data.to_owned()),
             vendor: None,
             drive: Drive::Disk,
@@ -157,8 +172,7 @@ impl Vm {
             Program::line("qemu-img resize").arg(&disk).arg(growth).run(QUICK)?;
         }
         let vars = dir.join("vars.fd");
-        fs::copy(Path::new(FIRMWARE).join("OVMF_VARS_4M.fd"), &vars)
-            .map_err(LabError::file("write", &vars))?;
+        fs::copy(firmware(spec.board)[1], &vars).map_err(LabError::file("write", &vars))?;
         if let Some(user_data) = &spec.user_data {
             let (folder, image) = (dir.join("config"), dir.join("config.img"));
             config_drive::write(&folder, &name, user_data, lab.key().public())?;
@@ -189,8 +203,9 @@ impl Vm {
             Boot::Network => (",bootindex=0", "bootindex=1"),
             Boot::Variables | Boot::Kernel { .. } => ("", "romfile="),
         };
-        let mut program = Program::line(QEMU)
-            .args(accelerator.arguments(self.spec.memory))
+        let board = self.spec.board;
+        let mut program = qemu(board)
+            .args(accelerator.arguments(board, self.spec.memory))
             .args(["-name", &self.name])
             .args(["-smp", &self.spec.processors.to_string()])
             .args(["-pidfile", &at("qemu.pid")])
@@ -232,8 +247,8 @@ impl Vm {
         program = program.args(&self.spec.devices);
         match &self.spec.boot {
             Boot::Disk | Boot::Network if self.spec.firmware == Firmware::Bios => program,
-            Boot::Disk => program.args(uefi(&at("vars.fd"), &["IPv4", "IPv6"])),
-            Boot::Network | Boot::Variables => program.args(uefi(&at("vars.fd"), &["IPv6"])),
+            Boot::Disk => program.args(uefi(board, &at("vars.fd"), &["IPv4", "IPv6"])),
+            Boot::Network | Boot::Variables => program.args(uefi(board, &at("vars.fd"), &["IPv6"])),
             Boot::Kernel { kernel, initrd, append } => program
                 .arg("-kernel")
                 .arg(kernel)
@@ -283,7 +298,9 @@ impl Machine for Vm {
     }
 
     fn power_on(&mut self) -> Result<(), LabError> {
-        let program = self.program(Accelerator::chosen(&self.dir)?).inside(self.lab.namespace());
+        let is_own = self.spec.board == Board::OWN;
+        let accelerator = if is_own { Accelerator::chosen(&self.dir)? } else { Accelerator::Tcg };
+        let program = self.program(accelerator).inside(self.lab.namespace());
         self.qemu = Some(program.start(self.lab.lifetime(), &self.dir.join("qemu.log"))?);
         Ok(())
     }
@@ -353,14 +370,14 @@ fn drive(id: &str, file: &str, device: &str) -> [String; 4] {
     ]
 }
 
-/// Arguments for OVMF. It does not boot from the network by the protocols in `without`.
-fn uefi(vars: &str, without: &[&str]) -> Vec<String> {
+/// Arguments for UEFI. It does not boot from the network by the protocols in `without`.
+fn uefi(board: Board, vars: &str, without: &[&str]) -> Vec<String> {
     let off = |protocol| {
         ["-fw_cfg".to_owned(), format!("name=opt/org.tianocore/{protocol}PXESupport,string=n")]
     };
     let flash = [
         "-drive".to_owned(),
-        format!("if=pflash,unit=0,format=raw,readonly=on,file={FIRMWARE}/OVMF_CODE_4M.fd"),
+        format!("if=pflash,unit=0,format=raw,readonly=on,file={}", firmware(board)[0]),
         "-drive".to_owned(),
         format!("if=pflash,unit=1,format=raw,file={vars}"),
     ];

@@ -7,7 +7,8 @@ use crate::error::LabError;
 use crate::hoster;
 use crate::lab::Lab;
 use crate::process::Program;
-use crate::vm::{Boot, FIRMWARE, Spec, emulator_options};
+use crate::vm::{Boot, Spec, emulator_options};
+use base::board::Board;
 use base::shell::quoted;
 
 /// File that only the old system has.
@@ -18,16 +19,20 @@ mount -t debugfs debugfs /sys/kernel/debug && cd /sys/kernel/debug/sched &&
     echo 100000000 > base_slice_ns && echo NO_WAKEUP_PREEMPTION > features
 cd /; touch /etc/.updated /var/.updated; exec /sbin/init
 ";
+/// Directory of the firmware with Secure Boot.
+const FIRMWARE: &str = "/usr/share/OVMF";
 /// Start of the root partition, in bytes.
 const ROOT_AT: u64 = 128 << 20;
 
-/// Program that has made the initrd of a server.
+/// System of a server, by the program that has made its initrd.
 #[derive(Debug, Clone, Copy)]
 pub enum Initrd {
     /// That of Debian.
     InitramfsTools,
     /// That of Fedora, and of Ubuntu 26.04.
     Dracut,
+    /// That of Debian for arm64.
+    Arm64,
 }
 
 /// Writes the disk of a server, with its network and the lab's key for root. `options` are for its kernel.
@@ -63,6 +68,7 @@ pub fn disk(
     let stock = crate::peers().join(match initrd {
         Initrd::InitramfsTools => "stock/disk.raw",
         Initrd::Dracut => "stock-dracut/disk.raw",
+        Initrd::Arm64 => "stock-arm64/disk.raw",
     });
     Program::line("unshare --mount sh -euc")
         .arg(script)
@@ -87,6 +93,13 @@ pub fn plain(lab: &Lab, number: u8, options: &str) -> Result<Spec, LabError> {
     let path = lab.folder(&format!("node{number}"))?.join("stock.raw");
     disk(lab, number, &path, Initrd::InitramfsTools, &format!("root=LABEL=stock {options}"))?;
     spec(lab, number, path)
+}
+
+/// Returns such a server with an arm64 CPU.
+pub fn arm64(lab: &Lab, number: u8) -> Result<Spec, LabError> {
+    let path = lab.folder(&format!("node{number}"))?.join("stock.raw");
+    disk(lab, number, &path, Initrd::Arm64, "root=LABEL=stock")?;
+    Ok(Spec { board: Board::Arm64, processors: 2, ..spec(lab, number, path)? })
 }
 
 /// Turns Secure Boot on. QEMU loads the kernel then, since the disk has no signed boot loader.

@@ -1,7 +1,12 @@
-//! Snapshots that move between stock etcd and our members.
+//! Snapshots that move between stock etcd and our members, and data that moves between CPUs.
+
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::PathBuf;
 
 use testbed::etcd::{Member, START, TestEnv};
 use testbed::process::Program;
+use testbed::wait;
 
 fn etcdctl(member: &Member, words: &[&str]) -> String {
     super::etcdctl::etcdctl(&[member], words).run(START).unwrap()
@@ -51,6 +56,78 @@ fn restored(mut member: Member, snapshot: &str, restore: Program) -> Member {
     restore.args(["--initial-advertise-peer-urls", &peer]).run(START).unwrap();
     member.start_healthy().unwrap();
     member
+}
+
+/// Returns a script that runs the program for arm64 in an emulator.
+fn emulated(test_env: &TestEnv) -> PathBuf {
+    let (path, emulator) =
+        (test_env.dir.join("corebox"), testbed::peers().join("qemu-user/qemu-aarch64"));
+    let script = format!(
+        "#!/bin/sh\nexec '{}' '{}' \"$@\"\n",
+        emulator.display(),
+        testbed::arm64_binary().display()
+    );
+    std::fs::write(&path, script).unwrap();
+    std::fs::set_permissions(&path, Permissions::from_mode(0o755)).unwrap();
+    path
+}
+
+#[test]
+fn soak_boards_open_each_others_data_snapshots_and_backups() {
+    let test_env = super::test_env("boards-data");
+    let programs = [testbed::binary(), emulated(&test_env)];
+
+    for (round, [writer, reader]) in
+        [[0, 1], [1, 0]].map(|pair| pair.map(|at| &programs[at])).iter().enumerate()
+    {
+        let new = |name: &str| super::unstarted(&test_env, &format!("{name}{round}"));
+        let mut first = new("first").by_corebox(Some(writer));
+        first.start_healthy().unwrap();
+        first.set("/v2", "is kept").unwrap();
+        write(&first, "first");
+        let (before, snapshot) = (content(&first), save(&test_env, &first));
+        first.kill();
+
+        let mut copy =
+            Member::new(&test_env, &format!("copy{round}")).unwrap().by_corebox(Some(reader));
+        let backup =
+            Program::new(writer).args(["etcdutl", "backup", "--data-dir"]).arg(&first.data);
+        backup.arg("--backup-dir").arg(&copy.data).run(START).unwrap();
+        copy.start_healthy().unwrap();
+        let mut same = first.by_corebox(Some(reader));
+        same.start_healthy().unwrap();
+        let restore = Program::new(reader).arg("etcdutl");
+        let restored = restored(new("restored").by_corebox(Some(reader)), &snapshot, restore);
+
+        for member in [same, restored, copy] {
+            assert_eq!(content(&member), before, "{}", member.name);
+            assert_eq!(member.value("/v2").unwrap(), "is kept");
+        }
+    }
+}
+
+#[test]
+fn soak_boards_share_a_store_through_kills() {
+    let test_env = super::test_env("boards-store");
+    let programs = [testbed::binary(), emulated(&test_env)];
+    let members =
+        test_env.cluster(&["a", "b", "c"]).unwrap().into_iter().zip(programs.iter().cycle());
+    let mut members: Vec<_> =
+        members.map(|(member, program)| member.by_corebox(Some(program))).collect();
+    members.iter_mut().for_each(|member| member.start().unwrap());
+    members.iter_mut().for_each(|member| member.healthy().unwrap());
+
+    for at in 0..members.len() {
+        members[at].kill();
+        let next = &mut members[(at + 1) % 3];
+        wait::until("a write", START, || next.set("/v2", "is kept")).unwrap();
+        write(next, &format!("without-{at}"));
+        members[at].start_healthy().unwrap();
+    }
+    wait::until("equal members", START, || {
+        members.iter().all(|it| content(it) == content(&members[0])).ok_or("they differ")
+    })
+    .unwrap();
 }
 
 #[test]
