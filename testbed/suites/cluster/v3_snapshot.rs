@@ -114,8 +114,12 @@ fn soak_boards_share_a_store_through_kills() {
         test_env.cluster(&["a", "b", "c"]).unwrap().into_iter().zip(programs.iter().cycle());
     let mut members: Vec<_> =
         members.map(|(member, program)| member.by_corebox(Some(program))).collect();
-    members.iter_mut().for_each(|member| member.start().unwrap());
-    members.iter_mut().for_each(|member| member.healthy().unwrap());
+    for member in &mut members {
+        member.start().unwrap();
+    }
+    for member in &mut members {
+        member.healthy().unwrap();
+    }
 
     for at in 0..members.len() {
         members[at].kill();

@@ -72,7 +72,7 @@ fn soak_arm64_server_joins_members_of_another_cpu_and_updates() {
         say(&operator
             .program(&format!("{script} 2>&1 | tee -a long.log; exit $PIPESTATUS"))
             .run(LONG)
-            .unwrap())
+            .unwrap());
     };
     let [member, worker] = [MEMBER, WORKER].map(|number| cluster.machine(number).ssh());
 

@@ -61,7 +61,9 @@ pub(super) async fn place(
                 .map(String::as_str));
             homes.extend(machine.map(str::to_owned).map(|machine| (name.clone(), machine)));
         }
-        spare.values_mut().for_each(|machines| machines.rotate_left(1));
+        for machines in spare.values_mut() {
+            machines.rotate_left(1);
+        }
         if tried.insert(homes.clone()) {
             match services::obstacle(work, saved, &homes).await? {
                 None => return Ok(homes),
