@@ -83,11 +83,11 @@ impl Board {
         }
         packages::ensure(&[Need::Compiler(self)])?;
 
-        let linker = match self {
-            Self::Amd64 => "CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_LINKER",
-            Self::Arm64 => "CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER",
-        };
-        for_target(cargo.env(linker, format!("{}-linux-gnu-gcc", self.cpu())), &self.target())
+        // `.cargo/config.toml` names the linker for arm64.
+        let linker = "CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_LINKER";
+        let cargo =
+            if self == Self::Amd64 { cargo.env(linker, "x86_64-linux-gnu-gcc") } else { cargo };
+        for_target(cargo, &self.target())
     }
 
     /// Lets a command run its programs. That takes root, if it is another board.

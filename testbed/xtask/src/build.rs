@@ -10,8 +10,7 @@ use crate::run::{Failure, Invocation, root};
 
 /// Flag for the released program. All crates are optimized as one, which takes minutes on one core.
 const AS_ONE: &str = "-C lto=fat";
-/// Flag for Rust's own linker, which amd64 has. It merges equal functions, and packs the relocations, which needs
-/// glibc 2.36 at build time.
+/// Flag with which the linker merges equal functions, and packs the relocations. That needs glibc 2.36 at build time.
 const SMALL: &str = "-C link-arg=-Wl,--icf=all,-z,pack-relative-relocs";
 
 /// Private key that signs updates of images that are built here.
@@ -244,8 +243,7 @@ pub(crate) fn released_for(board: Board) -> Result<(), Failure> {
     let init = "build --release --package corebox --package init --lib --bin corebox-init";
     board.targeted(Invocation::cargo(init))?.run()?;
 
-    let small = if board == Board::Amd64 { SMALL } else { "" };
-    let program = format!("rustc --release --package corebox --bin corebox -- {AS_ONE} {small}");
+    let program = format!("rustc --release --package corebox --bin corebox -- {AS_ONE} {SMALL}");
     board.targeted(Invocation::cargo(&program))?.run()
 }
 
