@@ -90,8 +90,10 @@ fn soak_boards_open_each_others_data_snapshots_and_backups() {
 
         let mut copy =
             Member::new(&test_env, &format!("copy{round}")).unwrap().by_corebox(Some(reader));
-        let backup =
-            Program::new(writer).args(["etcdutl", "backup", "--data-dir"]).arg(&first.data);
+        let backup = Program::new(writer)
+            .env("ETCDCTL_API", "3")
+            .args(["etcdctl", "backup", "--data-dir"])
+            .arg(&first.data);
         backup.arg("--backup-dir").arg(&copy.data).run(START).unwrap();
         copy.start_healthy().unwrap();
         let mut same = first.by_corebox(Some(reader));
