@@ -14,10 +14,11 @@ const PAGES: &str = "docs";
 /// Its parts with commands.
 const PARTS: [&str; 2] = ["operate", "etcd"];
 /// Pages that need no tested commands.
-const WITHOUT_COMMANDS: [&str; 5] = [
+const WITHOUT_COMMANDS: [&str; 6] = [
     "README.md",
     "reference.md",
     "troubleshooting.md",
+    "operate/arm64.md",
     "operate/certificates.md",
     "operate/kubernetes.md",
 ];
