@@ -13,7 +13,7 @@ cat oem.cpio >> corebox-pxe.initrd
 status=0
 if [ -e kexec.tar ]; then
     # It brings its libraries, and takes the older system call. Without `-i` it would hash the initrd with the caches off, for minutes.
-    { tar -xf kexec.tar && ./ld-linux-* --library-path . ./kexec -c -i -l vmlinuz --initrd=corebox-pxe.initrd --command-line="$2"; } ||
+    { tar -xf kexec.tar && ./ld-linux-aarch64.so.1 --library-path . ./kexec -c -i -l vmlinuz --initrd=corebox-pxe.initrd --command-line="$2"; } ||
         status=$?
 else
     ./corebox machine load-kernel vmlinuz corebox-pxe.initrd "$2" || status=$?
