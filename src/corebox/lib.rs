@@ -29,6 +29,7 @@ mod install;
 mod manual;
 mod memory_guard;
 pub mod multicall;
+#[cfg(target_os = "linux")]
 mod prune;
 mod reset;
 
@@ -126,9 +127,11 @@ pub fn command(applets: &[Applet]) -> Command {
         .subcommand(kubeconfig::command())
         .subcommand(node::command())
         .subcommand(memory_guard::command())
-        .subcommand(prune::command())
         .subcommand(reset::command())
         .subcommands(of_clusters.map(with_both_lists));
+    #[cfg(target_os = "linux")]
+    let command = command.subcommand(prune::command());
+
     let template = help::template(&command, &list_of(applets));
     command.help_template(template)
 }
@@ -160,6 +163,7 @@ fn run(applets: &[Applet], args: &[OsString], output: &mut Output) -> Exit {
         Some((kubeconfig::NAME, matches)) => return kubeconfig::run(matches, output),
         Some((node::NAME, matches)) => return node::run(matches, output),
         Some((memory_guard::NAME, _)) => return memory_guard::run(),
+        #[cfg(target_os = "linux")]
         Some((prune::NAME, matches)) => return prune::run(matches, output),
         Some((reset::NAME, matches)) => return reset::run(matches, output),
         Some(("data", matches)) if let Some(exit) = backup::cli::list_bucket(matches, output) => {
