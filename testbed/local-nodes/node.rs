@@ -177,8 +177,8 @@ async fn fleet(
     let systemd = MemorySystemd::below(tasks, &layout.folder(number));
     systemd.set_job_time(JOB_TIME);
     let systemd = Arc::new(systemd);
-    let mut context = fleet::daemon::run::Context::new(
-        fleet::daemon::run::connect_through(net.clone()),
+    let mut context = fleet::daemon::context::Context::new(
+        fleet::daemon::context::connect_through(net.clone()),
         systemd.clone(),
         layout::machine_id(number),
         layout.address(number).to_string(),

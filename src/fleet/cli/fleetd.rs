@@ -15,8 +15,9 @@ use tokio_util::sync::CancellationToken;
 use crate::cli::{fence, isolation, keeper};
 use crate::daemon::agent::vitals;
 use crate::daemon::config::{self, Config, ConfigError};
+use crate::daemon::context::{Context, FLEET_VERSION, connect_through};
 use crate::daemon::history::History;
-use crate::daemon::run::{self, Context, ControlMessage, FLEET_VERSION};
+use crate::daemon::run::{self, ControlMessage};
 use crate::daemon::services::checks::LocalChecker;
 use crate::daemon::services::{dns, steady};
 use base::board::Board;
@@ -210,7 +211,7 @@ async fn serve(
         board: Board::OWN,
         conditions: follow_conditions(history.clone(), &tasks),
         history,
-        ..Context::new(run::connect_through(net.clone()), systemd, machine_id, String::new())
+        ..Context::new(connect_through(net.clone()), systemd, machine_id, String::new())
     };
     tasks.spawn_until_stopped("containers", async move { checker.keep_up().await });
     let directory = context.directory.clone();

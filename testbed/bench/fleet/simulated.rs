@@ -5,7 +5,8 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use ::fleet::daemon::config;
-use ::fleet::daemon::run::{self, Context};
+use ::fleet::daemon::context::{Context, connect_through};
+use ::fleet::daemon::run;
 use ::fleet::daemon::services::directory::Directory;
 use ::fleet_api::client::{FleetClient, StateFilter};
 use ::fleet_api::wire::{JobState, UnitOption, api};
@@ -145,7 +146,7 @@ fn machine(
         checker: checks.clone(),
         directory: directory.clone(),
         ..Context::new(
-            run::connect_through(net),
+            connect_through(net),
             Arc::new(systemd.clone()),
             id.to_owned(),
             id.to_owned(),

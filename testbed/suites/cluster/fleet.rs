@@ -14,7 +14,8 @@ use base::net::{Address, Net as _, TokioNet};
 use base::systemd::MemorySystemd;
 use base::tasks::Tasks;
 use fleet::daemon::config;
-use fleet::daemon::run::{self, Context};
+use fleet::daemon::context::{Context, connect_through};
+use fleet::daemon::run;
 use testbed::etcd::{Member, START, TestEnv};
 use testbed::process::{Lifetime, Outcome, Program, RunningProgram};
 use testbed::sandbox::Sandbox;
@@ -104,7 +105,7 @@ impl Daemon {
         let units = machine.units.display().to_string();
         environment.insert("FLEET_UNITS_DIRECTORY".to_owned(), units);
         let (config, _) = config::read(None, &environment).unwrap();
-        let keys = run::connect_through(Arc::new(TokioNet::default()));
+        let keys = connect_through(Arc::new(TokioNet::default()));
         let context = Context::new(
             keys,
             Arc::new(machine.systemd.clone()),

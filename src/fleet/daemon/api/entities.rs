@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::daemon::cluster::Cluster;
 use crate::daemon::engine::schedule;
 use crate::daemon::job::{Job, Unit};
-use crate::daemon::placements::RejectReason;
+use crate::daemon::reject_reason::RejectReason;
 use crate::daemon::services::survey::Survey;
 use fleet_api::wire::api::{self, MachineConditions, MachineVerdict, Placement};
 use fleet_api::wire::registry::{MachineObject, StateObject};

@@ -12,7 +12,7 @@ use crate::daemon::cluster::Cluster;
 use crate::daemon::data::rules::Standing;
 use crate::daemon::engine::orders::Order;
 use crate::daemon::job::Unit;
-use crate::daemon::placements::RejectReason;
+use crate::daemon::reject_reason::RejectReason;
 use crate::daemon::services::releases::{self, Intent, Refusal, Release};
 use crate::daemon::services::survey::{self, Member, Survey};
 use crate::daemon::services::{Service, runs, trial};

@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 
 use crate::daemon::cluster::Cluster;
-use crate::daemon::placements::RejectReason;
+use crate::daemon::reject_reason::RejectReason;
 use base::sha256::Sha256;
 use fleet_api::wire::copies::{DataCopy, Defect, Mark, Newest, Permit};
 use fleet_api::wire::data::{CopyState, ReportedCopy};

@@ -19,7 +19,8 @@ use std::sync::Arc;
 
 use crate::daemon::cluster::Cluster;
 use crate::daemon::job::{Job, Unit};
-use crate::daemon::placements::{Placements, RejectReason};
+use crate::daemon::placements::Placements;
+use crate::daemon::reject_reason::RejectReason;
 use fleet_api::wire::registry::{DRAIN_FOR_RESTART, JobState, MachineObject};
 
 /// Reason for removing a unit from its machine.
