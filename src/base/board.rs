@@ -86,7 +86,7 @@ impl Board {
 
     /// Returns `true` if it runs a container image with this `architecture`. Many arm64 servers run no 32-bit code.
     pub fn runs(self, architecture: &str) -> bool {
-        ["", self.name()].contains(&architecture) || (self, architecture) == (Self::Amd64, "386")
+        architecture.is_empty() || Self::of_platform(architecture) == Some(self)
     }
 
     /// Returns the board for a value of Docker's `--platform`, such as `linux/arm64/v8`.

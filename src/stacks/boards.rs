@@ -12,14 +12,15 @@ use crate::compose;
 use crate::error::Result;
 use crate::images::is_local;
 use crate::preflight::{Answer, Failure, Outcome, Place, Preflight};
-use crate::progress::{Report, Warning};
+use crate::progress::Warning;
 use crate::state::ClusterState;
 use base::board::Board;
 use fleet_api::wire::api::Machine;
-use fleet_api::wire::boards::Variants;
+use fleet_api::wire::boards::{Variants, allowed_by};
 use fleet_api::wire::image::Pin;
+use fleet_api::wire::registry::DRAIN;
 use fleet_api::wire::stack::service_key;
-use fleet_api::wire::{built, image};
+use fleet_api::wire::{UnitFile, built, image};
 
 /// Words of Docker's two stores of images for an index without the CPU of the machine.
 const NO_VARIANT: [&str; 2] = ["no matching manifest", "no match for platform"];
@@ -54,8 +55,28 @@ impl BuildBoards {
     }
 }
 
+/// Image that a machine has failed to pull.
+#[derive(Debug)]
+pub struct Untried<'a> {
+    pub(crate) service: &'a compose::Service,
+    pub(crate) board: Board,
+    pub(crate) why: String,
+}
+
+impl Untried<'_> {
+    pub fn warning(&self) -> Warning<'_> {
+        Warning::Untried { key: &self.service.key, board: self.board, why: &self.why }
+    }
+}
+
+/// Returns the boards of those of some machines that take new units.
+pub(crate) fn open<'a>(machines: impl IntoIterator<Item = &'a Machine>) -> BTreeSet<Board> {
+    let open = machines.into_iter().filter(|machine| !machine.metadata.contains_key(DRAIN));
+    open.map(|machine| machine.arch).collect()
+}
+
 /// Returns the boards of some machines, the one of most first.
-pub(crate) fn present(machines: &BTreeMap<String, Machine>) -> Vec<Board> {
+fn present(machines: &BTreeMap<String, Machine>) -> Vec<Board> {
     let count = |board: &Board| machines.values().filter(|it| it.arch == *board).count();
     let mut boards: Vec<_> = Board::ALL.into_iter().filter(|it| count(it) > 0).collect();
     boards.sort_by_key(|board| std::cmp::Reverse(count(board)));
@@ -65,8 +86,7 @@ pub(crate) fn present(machines: &BTreeMap<String, Machine>) -> Vec<Board> {
 /// Returns what a machine has found out about an image.
 pub(crate) fn variants_in(Answer { values, .. }: &Answer) -> Variants {
     let board: Board = values.get("cpu").and_then(|cpu| cpu.parse().ok()).unwrap_or_default();
-    let fits = |own: &String| own.is_empty() || Board::of_platform(own) == Some(board);
-    Variants::of(board, values.get("architecture").is_none_or(fits))
+    Variants::of(board, values.get("architecture").is_none_or(|own| board.runs(own)))
 }
 
 fn lacks_variant(outcome: &Outcome) -> bool {
@@ -80,69 +100,72 @@ impl Cluster {
         jobs: &[Preflight<'_>],
         machines: &BTreeMap<String, Machine>,
     ) -> Result<Vec<Outcome>> {
-        let (mut outcomes, boards) = (self.run(jobs).await?, present(machines));
-        for (job, outcome) in jobs.iter().zip(&mut outcomes).filter(|_| boards.len() > 1) {
-            for board in &boards {
-                if lacks_variant(outcome) {
-                    let again = Preflight {
-                        place: Place::Any,
-                        words: job.words.clone(),
-                        boards: job.boards.clone(),
-                        ..*job
-                    };
-                    let next = self.run(&[again.only_on(&[*board].into())]).await?.remove(0);
-                    if !matches!(next, Err(Failure::Unplaced(_))) {
-                        *outcome = next;
-                    }
+        let (mut outcomes, boards) = (self.run(jobs).await?, open(machines.values()));
+        if boards.len() < 2 {
+            return Ok(outcomes);
+        }
+
+        for board in boards {
+            let refused = jobs.iter().zip(&mut outcomes).filter(|(_, it)| lacks_variant(it));
+            let (again, firsts): (Vec<_>, Vec<_>) = refused
+                .map(|(job, first)| (Preflight { place: Place::Any, ..job.clone() }, first))
+                .map(|(job, first)| (job.only_on(&[board].into()), first))
+                .unzip();
+            for (first, next) in firsts.into_iter().zip(self.run(&again).await?) {
+                if !matches!(next, Err(Failure::Unplaced(_))) {
+                    *first = next;
                 }
             }
         }
         Ok(outcomes)
     }
 
-    /// Tries each image on the boards of these machines on which it is untried.
+    /// Tries each image on the boards of these machines on which it is untried. Returns the pulls that have failed.
     pub async fn try_boards<'a>(
         &self,
-        images: impl IntoIterator<Item = (&'a compose::Service, &'a mut Pin)>,
+        mut images: Vec<(&'a compose::Service, &mut Pin)>,
         machines: &BTreeMap<String, Machine>,
-        report: &mut impl Report,
-    ) -> Result<()> {
-        let (mut images, boards): (Vec<_>, _) = (images.into_iter().collect(), present(machines));
-        let (mut jobs, mut asked) = (Vec::new(), Vec::new());
+    ) -> Result<Vec<Untried<'a>>> {
+        let (boards, mut jobs, mut asked) = (open(machines.values()), Vec::new(), Vec::new());
         for (at, (service, pin)) in images.iter_mut().enumerate() {
-            for board in boards.iter().copied() {
-                let name = if pin.reference.is_empty() { &service.image } else { &pin.reference };
-                let mode =
-                    if is_local(service) || pin.reference.is_empty() { "never" } else { "missing" };
-                let job = Preflight::new(service, Place::Any, &["get", name, mode])
-                    .only_on(&[board].into());
-
-                if pin.variants.has(board).is_some() || job.boards.is_empty() {
-                    continue;
-                }
+            for board in untried(&service.file, pin, &boards) {
                 // A build has one variant.
-                if built::is_own(name) && !pin.variants.boards().is_empty() {
+                if built::is_own(&service.image) && !pin.variants.boards().is_empty() {
                     pin.variants.extend(&Variants::of(board, false));
-                    continue;
+                } else {
+                    jobs.push(trial(service, pin).only_on(&[board].into()));
+                    asked.push((at, board));
                 }
-                jobs.push(job);
-                asked.push((at, board));
             }
         }
 
+        let mut failures = Vec::new();
         for ((at, board), outcome) in asked.into_iter().zip(self.run(&jobs).await?) {
             let (service, pin) = &mut images[at];
             match outcome {
                 _ if lacks_variant(&outcome) => pin.variants.extend(&Variants::of(board, false)),
                 Ok(answer) => pin.variants.extend(&variants_in(&answer)),
-                Err(Failure::Failed(why)) => {
-                    report.warn(Warning::Untried { key: &service.key, board, why });
-                }
+                Err(Failure::Failed(why)) => failures.push(Untried { service, board, why }),
                 Err(Failure::Unplaced(_)) => {}
             }
         }
-        Ok(())
+        Ok(failures)
     }
+}
+
+/// Returns those of some boards that a file allows, and on which its image is untried.
+pub(crate) fn untried(file: &UnitFile, pin: &Pin, boards: &BTreeSet<Board>) -> Vec<Board> {
+    let unknown = boards.iter().filter(|board| pin.variants.has(**board).is_none());
+    unknown.copied().filter(|board| allowed_by(file).contains(board)).collect()
+}
+
+/// Returns the job that describes the recorded image of a service.
+fn trial<'a>(service: &'a compose::Service, pin: &Pin) -> Preflight<'a> {
+    let words = match &*pin.reference {
+        "" => ["get", &service.image, "never"],
+        reference => ["get", reference, if is_local(service) { "never" } else { "missing" }],
+    };
+    Preflight::new(service, Place::Any, &words)
 }
 
 /// Returns the board of the only one among several machines that some boards leave.

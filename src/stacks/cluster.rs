@@ -18,8 +18,9 @@ use base::url::{Origin, Url};
 use fleet_api::client::FleetClient;
 use fleet_api::wire::api::{Machine, SOCKET, Unit};
 use fleet_api::wire::data::Data;
+use fleet_api::wire::registry::LeaseObject;
 use fleet_api::wire::service_api::Service;
-use fleet_api::wire::{UnitFile, UnitName};
+use fleet_api::wire::{Key, RegistryPaths, UnitFile, UnitName};
 use rpc::calls::Caller;
 use rpc::document;
 use rpc::endpoints::Endpoints;
@@ -179,6 +180,13 @@ impl Vault {
         Ok(report
             .and_then(|(text, _)| serde_json::from_str::<Report>(&text).ok()?.state?.open_ports))
     }
+}
+
+/// Returns `true` if the machine with this id is fleet's leader.
+pub async fn is_leader(keys: &dyn Keys, machine: &str) -> std::result::Result<bool, KeysFailure> {
+    let path = RegistryPaths::default().path(&Key::EngineLeader);
+    let lease = document::parsed::<LeaseObject>(keys, &path).await?;
+    Ok(lease.is_some_and(|lease| lease.machine_id == machine))
 }
 
 /// Returns the client of this machine's fleetd.

@@ -4,6 +4,7 @@ use crate::compose::{Note, Notes};
 use crate::confinement::Trespass;
 use crate::preflight::Failure;
 use crate::updates::UpdateObstacle;
+use base::board::Board;
 use base::cli::output::some_of;
 use base::exit::Hint;
 use fleet_api::client::FleetError;
@@ -82,6 +83,10 @@ pub enum StackError {
         /// `true` if it was asked for by a recorded digest.
         is_pinned: bool,
     },
+    #[error(
+        "Error deploying: {key} runs on each machine, and those with {board} cannot pull `{image}`, so nothing is changed"
+    )]
+    NotTried { image: String, key: String, board: Board, why: String },
     #[error("Error deploying: port {ports} of {key} is taken, so nothing is changed")]
     PortTaken { ports: String, key: String, why: Failure },
     #[error("Error deploying: `{path}` of {key} cannot be kept, so nothing restarts")]
@@ -148,6 +153,9 @@ impl Hint for StackError {
                 &format!("{why}\nhint: `corebox deploy --pull` takes the present image of its tag")
             }
             Self::NotPulled { why, .. } | Self::NotRescued { why, .. } => &why.to_string(),
+            Self::NotTried { why, .. } => {
+                &format!("{why}\nhint: to go on without that machine, drain it")
+            }
             Self::PortTaken { why, .. } => &format!(
                 "{why}\nhint: where vulcand has the ports 80 and 443, give `x-service` a `Route` instead"
             ),

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::boards;
+use crate::boards::{self, Untried};
 use crate::cluster::Cluster;
 use crate::compose::{self, Image, Stack};
 use crate::error::{Result, StackError};
@@ -17,7 +17,7 @@ use crate::progress::{Progress, Report, Warning};
 use crate::state::ClusterState;
 use base::board::Board;
 use base::docker::image_name::repository_of;
-use fleet_api::wire::boards::{Variants, allowed_by};
+use fleet_api::wire::boards::{Variants, usable};
 use fleet_api::wire::image::{self, Pin, PinRequest};
 use fleet_api::wire::service::SECTION;
 use fleet_api::wire::{UnitName, built};
@@ -129,10 +129,7 @@ impl Images {
 
     /// Returns the boards on which a service can run with its new image.
     pub(crate) fn boards(&self, service: &compose::Service) -> BTreeSet<Board> {
-        let variants = self.new.get(&service.key).map(|pin| &pin.variants);
-        let mut allowed = allowed_by(&service.file);
-        allowed.retain(|board| variants.is_none_or(|it| it.has(*board) == Some(true)));
-        allowed
+        usable(&service.file, self.new.get(&service.key).map(|pin| &pin.variants))
     }
 
     /// Returns the boards of the new images, by the names of their units.
@@ -143,29 +140,42 @@ impl Images {
         stack.services.iter().filter_map(of).collect()
     }
 
-    /// Tries the new images on the boards on which they are untried.
+    /// Tries the new images on the boards on which they are untried, and names the boards that a service leaves.
+    /// Returns the failure that would stop a global service on some machines.
     pub(crate) async fn try_boards(
         &mut self,
         cluster: &Cluster,
         (stack, state): (&Stack, &ClusterState),
         report: &mut impl Report,
-    ) -> Result<()> {
+    ) -> Result<Option<StackError>> {
         let service = |key: &str| stack.services.iter().find(|service| service.key == key);
-        let images: Vec<_> =
-            self.new.iter_mut().filter_map(|(key, pin)| Some((service(key)?, pin))).collect();
-        cluster.try_boards(images, &state.machines, report).await?;
+        let images = self.new.iter_mut().filter_map(|(key, pin)| Some((service(key)?, pin)));
+        let failures = cluster.try_boards(images.collect(), &state.machines).await?;
+
+        let mut stop = None;
+        for failure @ Untried { service, board, why } in &failures {
+            if !service.unit.is_template() && state.boards_of(service).contains(board) {
+                let (image, key) = (self.name(service).to_owned(), service.key.clone());
+                stop = Some(StackError::NotTried { image, key, board: *board, why: why.clone() });
+            }
+            report.warn(failure.warning());
+        }
 
         for service in &stack.services {
-            let Some((old, new)) = self.old.get(&service.key).zip(self.new.get(&service.key))
-            else {
-                continue;
-            };
-            let had = &old.variants.boards() & &allowed_by(&service.file);
-            for board in had.into_iter().filter(|board| new.variants.has(*board).is_none()) {
-                report.warn(Warning::Dropped { key: &service.key, board });
+            let (key, Some(new)) = (&*service.key, self.new.get(&service.key)) else { continue };
+            let old = state.file(service).and_then(|file| state.pin(service, file));
+            let had = old.map_or_default(|old| usable(&service.file, Some(&old.variants)));
+            for board in had {
+                let has_failed =
+                    failures.iter().any(|it| (&*it.service.key, it.board) == (key, board));
+                match new.variants.has(board) {
+                    None if !has_failed => report.warn(Warning::Away { key, board }),
+                    Some(false) => report.warn(Warning::Dropped { key, board }),
+                    None | Some(true) => {}
+                }
             }
         }
-        Ok(())
+        Ok(stop)
     }
 
     /// Returns the images for a translation.
@@ -279,21 +289,17 @@ pub(crate) async fn find(
         };
         for service in services {
             let known = images.deployed(service, stack, state);
-            let mut pin = pin_of(&answer, &service.image, known.as_ref());
-            if let Some((pin, known)) =
-                pin.as_mut().zip(known).filter(|(pin, known)| pin.reference == known.reference)
-            {
-                pin.variants.extend(&known.variants);
-            }
-            images.new.extend(pin.map(|pin| (service.key.clone(), pin_for(service, pin))));
+            let Some(mut pin) = pin_of(&answer, &service.image, known.as_ref()) else { continue };
+            pin.learn_boards(known.as_ref());
+            images.new.insert(service.key.clone(), pin_for(service, pin));
         }
         let name = images.name(job.service).to_owned();
         let places = [Place::Any, Place::Machine(answer.machine)];
         images.brought.extend(places.map(|place| (name.clone(), place)));
     }
 
-    images.try_boards(cluster, (stack, state), report).await?;
-    Ok(images)
+    let stop = images.try_boards(cluster, (stack, state), report).await?;
+    stop.map_or(Ok(images), Err)
 }
 
 /// Returns the images of the deployed versions. For one without a recorded digest, a machine says what it runs.

@@ -35,5 +35,6 @@ pub mod returns;
 mod routes;
 mod secrets;
 pub mod state;
+pub mod untried;
 pub mod updates;
 pub mod variables;

@@ -43,7 +43,7 @@ pub(crate) enum Place {
 }
 
 /// One job.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Preflight<'a> {
     pub(crate) service: &'a compose::Service,
     pub(crate) place: Place,

@@ -43,13 +43,13 @@ pub enum Warning<'a> {
     NetworkChanged { other: &'a str, network: &'a str },
     #[error("{other} is on the network {network} too, and no longer reaches {stack} by it")]
     NetworkDropped { other: &'a str, network: &'a str, stack: &'a str },
+    #[error("{key} stays off the machines with {board} until one can pull its image: {why}")]
+    Untried { key: &'a str, board: Board, why: &'a str },
     #[error(
-        "{key} stays off the machines with {board}, since its image cannot be tried there: {why}"
+        "{key} stays off the machines with {board} until one is back, and has tried its new image"
     )]
-    Untried { key: &'a str, board: Board, why: String },
-    #[error(
-        "{key} leaves the machines with {board}, since none has tried its new image; deploy again once one can"
-    )]
+    Away { key: &'a str, board: Board },
+    #[error("{key} leaves the machines with {board}, since its new image is not for them")]
     Dropped { key: &'a str, board: Board },
     #[error("{key} is for {board} alone, which only one machine has, so it has no failover")]
     OneMachine { key: &'a str, board: Board },

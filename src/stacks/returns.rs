@@ -75,6 +75,7 @@ impl Cluster {
 
         let secrets = secrets::existing(self, &stack).await?;
         let (mut images, returns_to) = (Images::released(pins), Some(release.number));
+        // A rollback does not wait for a registry that is down.
         images.try_boards(self, (&stack, &state), report).await?;
         Ok(Facts {
             stack,

@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::boards;
 use crate::compose::{self, Stack};
 use crate::members::Member;
 use crate::preflight::Place;
+use base::board::Board;
 use fleet_api::wire::api::Machine;
 use fleet_api::wire::data::{self, CopyState, Data};
 use fleet_api::wire::image::{self, Pin};
@@ -144,6 +146,12 @@ impl ClusterState {
         let is_free =
             |id: &&str| instances.is_some_and(|all| all.iter().all(|it| it.machine_id != *id));
         self.machines.keys().map(String::as_str).filter(is_free).collect()
+    }
+
+    /// Returns the boards on which a service has instances. A drained machine does not count.
+    pub(crate) fn boards_of(&self, service: &compose::Service) -> BTreeSet<Board> {
+        let instances = self.member(service).into_iter().flat_map(|it| &it.service.instances);
+        boards::open(instances.filter_map(|it| self.machines.get(&it.machine_id)))
     }
 
     /// Returns the place at which a service will need its image.

@@ -8,10 +8,9 @@ use crate::error::{Result, StackError};
 use crate::gather::Facts;
 use crate::images::{self, Images, STAMP_DIGITS};
 use crate::preflight::Preflight;
-use crate::progress::Report;
 use crate::secrets;
 use fleet_api::client::holdings::stack_of;
-use fleet_api::wire::boards::allowed_by;
+use fleet_api::wire::boards::usable;
 use fleet_api::wire::image::{self, Pin};
 use fleet_api::wire::outdated::{AUTO_UPDATE_KEY, updates_itself};
 use fleet_api::wire::service::SECTION;
@@ -68,7 +67,6 @@ impl Cluster {
         &self,
         name: &str,
         digests: &BTreeMap<String, String>,
-        report: &mut impl Report,
     ) -> Result<Facts> {
         let history = self.history(name).await?;
         let contents = history.stable().ok_or_else(|| StackError::LostText(name.to_owned()))?;
@@ -90,7 +88,8 @@ impl Cluster {
             let ((old, reference), file) =
                 parts.ok_or_else(|| refusal(UpdateObstacle::OtherVersion))?;
 
-            let had = state.pin(&service, &service.file).unwrap_or(old).variants.boards();
+            let recorded = state.pin(&service, &service.file).unwrap_or(old);
+            let had = usable(&service.file, Some(&recorded.variants));
             let jobs =
                 [Preflight::new(&service, state.place(&service), &["get", &reference, "missing"])
                     .only_on(&had)];
@@ -99,15 +98,11 @@ impl Cluster {
                 .await?
                 .remove(0)
                 .map_err(|why| images::not_pulled(&jobs[0], why))?;
-            // These two are a part of the unit, which only its Compose file can give anew.
-            let new = images::pin_of(&answer, &reference, None)
-                .filter(|new| (&new.volumes, new.has_check) == (&old.volumes, old.has_check));
+            let new = images::pin_of(&answer, &reference, None);
             let mut new = new.ok_or_else(|| refusal(UpdateObstacle::OtherImage))?;
 
-            self.try_boards([(&service, &mut new)], &state.machines, report).await?;
-            if !(&had & &allowed_by(&service.file)).is_subset(&new.variants.boards()) {
-                return Err(refusal(UpdateObstacle::FewerBoards));
-            }
+            self.try_boards(vec![(&service, &mut new)], &state.machines).await?;
+            can_replace(&service.file, recorded, &new).map_err(refusal)?;
             pins.insert(service.key.clone(), new);
 
             service.file = file;
@@ -135,6 +130,16 @@ impl Cluster {
     }
 }
 
+/// Checks that a unit loses nothing with a new image.
+fn can_replace(file: &UnitFile, old: &Pin, new: &Pin) -> std::result::Result<(), UpdateObstacle> {
+    // These two are a part of the unit, which only its Compose file can give anew.
+    let is_alike = (&new.volumes, new.has_check) == (&old.volumes, old.has_check);
+    is_alike.ok_or(UpdateObstacle::OtherImage)?;
+
+    let [had, has] = [old, new].map(|pin| usable(file, Some(&pin.variants)));
+    had.is_subset(&has).ok_or(UpdateObstacle::FewerBoards)
+}
+
 /// Returns a unit as its Compose file gives it for another digest. So the next deploy of that file changes nothing.
 pub(crate) fn stamped(file: &UnitFile, digits: &str) -> Option<UnitFile> {
     let mut lines = file.without("Unit", STAMP_KEY).options().to_vec();
@@ -142,4 +147,25 @@ pub(crate) fn stamped(file: &UnitFile, digits: &str) -> Option<UnitFile> {
     let (name, value) = (STAMP_KEY.to_owned(), format!("{digits:.STAMP_DIGITS$}"));
     lines.insert(at, UnitOption { name, value, ..lines[at].clone() });
     UnitFile::from_options(lines).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::assert_matches;
+
+    use super::*;
+    use base::board::Board;
+    use fleet_api::wire::boards::Variants;
+
+    #[test]
+    fn new_image_must_be_for_each_cpu_that_the_unit_may_use() {
+        let [anywhere, on_amd64] =
+            ["", "X-Arch=amd64"].map(|line| UnitFile::parse(&format!("[Unit]\n{line}")).unwrap());
+        let (plain, mut both) = (Pin::default(), Pin::default());
+        both.variants.extend(&Variants::of(Board::Arm64, true));
+
+        assert_matches!(can_replace(&anywhere, &plain, &both), Ok(()));
+        assert_matches!(can_replace(&on_amd64, &both, &plain), Ok(()));
+        assert_matches!(can_replace(&anywhere, &both, &plain), Err(UpdateObstacle::FewerBoards));
+    }
 }

@@ -161,9 +161,11 @@ pub(super) async fn for_this_cluster(
     for (service, own) in services.iter().zip(&mut saved) {
         images.extend(own.image.as_mut().map(|pin| (service, pin)));
     }
-    // The login of a registry may come only with the restore.
-    if let Err(error) = cluster(work).try_boards(images, &machines, &mut Restorer(work)).await {
-        work.warn(format!("its images cannot be tried on each CPU: {}", base::exit::chain(&error)));
+    // The login of a registry may come only with the restore. The cluster then tries again.
+    let tried = cluster(work).try_boards(images, &machines).await;
+    match tried {
+        Ok(failures) => failures.iter().for_each(|it| Restorer(work).warn(it.warning())),
+        Err(why) => work.warn(format!("its images are untried: {}", base::exit::chain(&why))),
     }
     Ok(saved)
 }

@@ -63,6 +63,13 @@ pub fn allowed_by(file: &UnitFile) -> BTreeSet<Board> {
     Board::ALL.into_iter().filter(is_allowed).collect()
 }
 
+/// Returns those of them that its image is known to be for, if that is recorded.
+pub fn usable(file: &UnitFile, image: Option<&Variants>) -> BTreeSet<Board> {
+    let mut boards = allowed_by(file);
+    boards.retain(|board| image.is_none_or(|variants| variants.has(*board) == Some(true)));
+    boards
+}
+
 /// Returns the line that keeps a unit on some boards; none for all.
 pub fn limit_to(boards: &BTreeSet<Board>) -> Option<UnitOption> {
     let names: Vec<_> = boards.iter().map(|board| board.name()).collect();

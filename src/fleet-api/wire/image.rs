@@ -47,6 +47,13 @@ impl Pin {
     pub fn has(&self, digits: &str) -> bool {
         digest_of(&self.reference) == Some(digits) || self.alias == digits
     }
+
+    /// Takes the boards that another record knows, if that is of the same image.
+    pub fn learn_boards(&mut self, other: Option<&Self>) {
+        if let Some(other) = other.filter(|other| other.reference == self.reference) {
+            self.variants.extend(&other.variants);
+        }
+    }
 }
 
 /// Request to record an image.

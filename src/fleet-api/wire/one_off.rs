@@ -105,10 +105,9 @@ impl OneOff {
             UnitOption::new(SECTION, "Job", "true"),
             UnitOption::new(SECTION, "HealthyWithin", format!("{}s", RUN_TIME_MAX.as_secs())),
         ];
-        let mut allowed = boards::allowed_by(service);
-        allowed.retain(|board| pin.is_none_or(|pin| pin.variants.has(*board) == Some(true)));
+        let limit = boards::limit_to(&boards::usable(service, pin.map(|pin| &pin.variants)));
         let shared = service.options().iter().filter(is_shared).cloned();
-        Ok(boards::limit_to(&allowed).into_iter().chain(shared).chain(own).collect())
+        Ok(limit.into_iter().chain(shared).chain(own).collect())
     }
 
     fn command(&self, service: &UnitFile, pin: Option<&Pin>) -> Result<String, Unfit> {

@@ -1,5 +1,5 @@
 //! `corebox deploy-agent`, the program of `corebox-deploy.service`: it gives each call of the role `deploy` a process,
-//! and asks the registries for newer images.
+//! asks the registries for newer images, and tries images on the CPUs that their deploy has missed.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,6 +25,7 @@ use base::tasks::Tasks;
 use rpc::calls::Callee;
 use rpc::wire::calls::{Deployer, Topic};
 use stacks::cluster::Vault;
+use stacks::untried;
 
 pub const NAME: &str = "deploy-agent";
 
@@ -57,7 +58,13 @@ pub fn run(matches: &ArgMatches) -> Exit {
         };
         answer_calls(vault.clone(), machine.clone(), &tasks);
 
-        stop.run_until_cancelled(Box::pin(Checker::local(vault, machine).run(&tasks))).await;
+        let checker = Checker::local(vault.clone(), machine.clone());
+        let cluster = checker.cluster.clone();
+        tasks.spawn_until_stopped("untried images", async move {
+            untried::keep_trying(&cluster, &*vault.keys, &machine).await;
+        });
+
+        stop.run_until_cancelled(Box::pin(checker.run(&tasks))).await;
         tasks.drain(STOP_GRACE).await.ok();
         Exit::Ok
     })

@@ -19,10 +19,10 @@ use base::exit::chain;
 use base::host::{Linux, time_zone};
 use base::tasks::Tasks;
 use fleet_api::wire::image::digest_of;
+use fleet_api::wire::login;
 use fleet_api::wire::names::short_name;
 use fleet_api::wire::outdated::{ImageUpdate, OUTDATED, Outdated};
-use fleet_api::wire::registry::{DRAIN, DRAIN_FOR_RESTART, LeaseObject};
-use fleet_api::wire::{Key, RegistryPaths, login};
+use fleet_api::wire::registry::{DRAIN, DRAIN_FOR_RESTART};
 use rpc::keys::Keys;
 use rpc::wire::report::{Report, sentence};
 use rpc::wire::settings::{
@@ -30,7 +30,7 @@ use rpc::wire::settings::{
 };
 use rpc::wire::trust::REPORTS;
 use rpc::{document, mirror};
-use stacks::cluster::{Cluster, Vault};
+use stacks::cluster::{Cluster, Vault, is_leader};
 use stacks::updates::Tagged;
 use update::wire::reboot_windows::Windows;
 
@@ -79,12 +79,7 @@ impl Checker {
 
     async fn round(&self, may_begin: bool) -> Result<(), CheckError> {
         let keys = &*self.vault.keys;
-        let lease = document::parsed::<LeaseObject>(
-            keys,
-            &RegistryPaths::default().path(&Key::EngineLeader),
-        )
-        .await?;
-        if lease.is_none_or(|lease| lease.machine_id != self.machine) {
+        if !is_leader(keys, &self.machine).await? {
             return Ok(());
         }
 

@@ -122,7 +122,7 @@ impl Session {
     ) -> CommandResult {
         let work = async |session: &mut Self| {
             let (cluster, consent) = (session.cluster(), Consent::yes(false));
-            let facts = cluster.facts_of_update(stack, digests, session).await;
+            let facts = cluster.facts_of_update(stack, digests).await;
             let facts = session.told(facts)?;
             let differences = session.check(&facts, consent).await?;
             session.get_consent(&facts, &differences, consent).await?;

@@ -62,12 +62,7 @@ impl ApiHandler {
         }
 
         // A rollback, a restore and an older client know less of the same image.
-        self.view().read(|cluster| {
-            let known = cluster.services().image(&name, essence);
-            if let Some(known) = known.filter(|known| known.reference == pin.reference) {
-                pin.variants.extend(&known.variants);
-            }
-        });
+        self.view().read(|cluster| pin.learn_boards(cluster.services().image(&name, essence)));
         with_retries(|| self.registry().set_image(name.as_str(), essence, Some(&pin))).await?;
         Ok(ApiResponse::empty(204))
     }

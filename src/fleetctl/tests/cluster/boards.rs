@@ -1,12 +1,16 @@
 //! Clusters whose machines have different CPUs.
 
+use futures_util::future::select_all;
+
 use base::board::Board::{Amd64, Arm64};
+use stacks::untried::keep_trying;
 
 use super::copies::expect;
 use super::sites::Sites;
 use super::*;
 
 const WEB: &str = "web: {image: db, x-service: {HealthyAfter: 1s}, deploy: {replicas: 4}}";
+const GLOBAL: &str = "web: {image: db, x-service: {HealthyAfter: 1s}, deploy: {mode: global}}";
 
 /// Returns a cluster whose registry has the image with this digit.
 async fn with_image(boards: &[Board], digit: char) -> Sites {
@@ -20,6 +24,15 @@ fn homes(sites: &Sites) -> String {
     let mut all: Vec<_> = sites.images("web").into_iter().map(|(_, machine)| machine).collect();
     all.dedup();
     all.join(" ")
+}
+
+/// Lets some seconds pass, while each machine has the task of its `corebox-deploy.service`.
+async fn with_agents(sites: &Sites, seconds: u64) {
+    let (cluster, _tasks) = sites.node().as_cluster().await;
+    let keys = sites.cluster.keys.clone();
+    let agents = sites.all.iter().map(|site| Box::pin(keep_trying(&cluster, &*keys, &site.id)));
+    let time = Duration::from_secs(seconds);
+    sites.during(tokio::time::timeout(time, select_all(agents))).await.ok();
 }
 
 #[tokio::test(start_paused = true)]
@@ -57,7 +70,7 @@ async fn image_for_no_machine_is_refused_before_any_change() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn new_cpu_gets_instances_only_after_a_deploy_has_tried_it() {
+async fn new_cpu_gets_instances_only_once_it_has_tried_the_image() {
     let mut sites = with_image(&[Amd64, Amd64, Arm64], 'a').await;
     sites.cut_power(2).await;
     sites.pass(10).await;
@@ -74,14 +87,52 @@ async fn new_cpu_gets_instances_only_after_a_deploy_has_tried_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn deploy_names_a_cpu_that_is_away() {
+async fn global_service_returns_to_a_cpu_that_its_deploy_has_missed() {
     let mut sites = with_image(&[Amd64, Amd64, Arm64], 'a').await;
-    expect(sites.deploy("", WEB).await, 0, "runs version 1");
+    expect(sites.deploy("", GLOBAL).await, 0, "runs version 1");
     sites.cut_power(2).await;
     sites.pass(20).await;
 
     sites.registry.lock().insert("db".to_owned(), 'b');
-    expect(sites.deploy("--pull", WEB).await, 0, "web leaves the machines with arm64");
+    let said = "web stays off the machines with arm64 until one is back";
+    expect(sites.deploy("--pull", GLOBAL).await, 0, said);
+
+    sites.boot(2, &[]);
+    with_agents(&sites, 30).await;
+    assert_eq!(sites.images("web"), [('b', "m1"), ('b', "m2"), ('b', "m3")]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn cluster_tries_an_image_again_but_ever_less_often() {
+    let mut sites = with_image(&[Amd64, Amd64, Arm64], 'a').await;
+    sites.all[2].can_pull = false;
+    expect(sites.deploy("", WEB).await, 0, "with arm64 until one can pull its image");
+
+    sites.errands.lock().clear();
+    with_agents(&sites, 600).await;
+    assert_eq!(sites.errands.lock().len(), 4, "at once, and after 1, 3 and 7 minutes");
+
+    sites.all[2].can_pull = true;
+    with_agents(&sites, 30).await;
+    expect(sites.fleetctl("scale web.shop 6").await, 0, "6 of 6");
+    assert_eq!(homes(&sites), "m1 m2 m3");
+}
+
+#[tokio::test(start_paused = true)]
+async fn global_service_leaves_no_cpu_for_a_failed_pull() {
+    let mut sites = with_image(&[Amd64, Arm64], 'a').await;
+    expect(sites.deploy("", GLOBAL).await, 0, "runs version 1");
+
+    sites.all[1].can_pull = false;
+    sites.registry.lock().insert("db".to_owned(), 'b');
+    expect(sites.deploy("--pull", GLOBAL).await, 1, "those with arm64 cannot pull");
+    assert_eq!(sites.images("web"), [('a', "m1"), ('a', "m2")]);
+
+    sites.all[1].can_pull = true;
+    sites.registry.lock().insert("db".to_owned(), 'e');
+    expect(sites.deploy("--pull", GLOBAL).await, 0, "web leaves the machines with arm64");
+    sites.pass(5).await;
+    assert_eq!(sites.images("web"), [('e', "m1")]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -34,6 +34,8 @@ pub(super) struct Site {
     pub(super) node: Option<Node>,
     /// `false` for a system that is too old for isolated networks.
     pub(super) can_isolate: bool,
+    /// `false` if it does not reach the registry.
+    pub(super) can_pull: bool,
     disks: MemoryDisks,
     files: Mutex<BTreeMap<String, Files>>,
     /// Units that have passed the check of their data, by the number of starts that they had then.
@@ -104,6 +106,7 @@ impl Sites {
             id: format!("m{number}"),
             node: None,
             can_isolate: true,
+            can_pull: true,
             disks: MemoryDisks::default(),
             files: Mutex::default(),
             admitted: Mutex::default(),
@@ -319,6 +322,7 @@ impl Sites {
         };
         let output = match digit {
             None => Err("manifest unknown".to_owned()),
+            Some(_) if !site.can_pull => Err("i/o timeout".to_owned()),
             Some('d') if architecture != board => {
                 Err(format!("no matching manifest for linux/{board}"))
             }
