@@ -118,8 +118,7 @@ fn partition_table(disk: &str) -> Option<Vec<Partition>> {
     let sector_bytes = sysfs_number(disk, "queue/logical_block_size")?;
     let sectors = sysfs_number(disk, "size")? * SYSFS_SECTOR_BYTES / sector_bytes;
     let read = |from, length| bytes(&device, from, length).ok();
-    let (_, header, entries) = gpt::read_copy(sector_bytes, sectors, read)?;
-    gpt::partitions(&gpt::header(&header)?, &entries)
+    gpt::read_partitions(sector_bytes, sectors, read)
 }
 
 /// Gives a new disk a random GUID, and with `esp_too` its EFI system partition. Returns `true` if the disk was new.

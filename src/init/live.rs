@@ -58,8 +58,7 @@ pub(crate) fn partitions(hash: &RootHash) -> Result<[PathBuf; 2], BootError> {
         image.read_exact_at(&mut bytes, at).ok().map(|()| bytes)
     };
     let sectors = image.metadata().map_or(0, |about| about.len() / SECTOR_BYTES);
-    let table = gpt::read_copy(SECTOR_BYTES, sectors, read)
-        .and_then(|(_, sector, entries)| gpt::partitions(&gpt::header(&sector)?, &entries));
+    let table = gpt::read_partitions(SECTOR_BYTES, sectors, read);
     let device = |number, uuid| {
         let partition = table.iter().flatten().find(|partition| partition.uuid == uuid);
         let partition = partition.ok_or_else(|| BootError::NoDisk { hash: hash.to_string() })?;

@@ -155,6 +155,16 @@ pub fn read_copy(
     })
 }
 
+/// Like [`read_copy`], but returns the partitions.
+pub fn read_partitions(
+    sector_bytes: u64,
+    sectors: u64,
+    read: impl Fn(u64, usize) -> Option<Vec<u8>>,
+) -> Option<Vec<Partition>> {
+    let (_, sector, entries) = read_copy(sector_bytes, sectors, read)?;
+    partitions(&header(&sector)?, &entries)
+}
+
 /// Finds the partitions of the system with this root hash. Returns `None` if one is missing.
 pub fn slot(partitions: &[Partition], hash: &RootHash) -> Option<Slot> {
     let with = |wanted: &dyn Fn(&Partition) -> bool| {

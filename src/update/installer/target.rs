@@ -157,10 +157,8 @@ impl Target {
 
 /// Returns the partitions in the GPT of a disk; none if it has no such table.
 pub fn partition_table(disk: &dyn DiskFile) -> Vec<gpt::Partition> {
-    let table = gpt::read_copy(SECTOR_BYTES, disk.len().unwrap_or(0) / SECTOR_BYTES, reader(disk));
-    let all =
-        table.and_then(|(_, sector, entries)| gpt::partitions(&gpt::header(&sector)?, &entries));
-    all.unwrap_or_default()
+    let sectors = disk.len().unwrap_or(0) / SECTOR_BYTES;
+    gpt::read_partitions(SECTOR_BYTES, sectors, reader(disk)).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -77,8 +77,7 @@ pub fn verify(
 fn check_board(first: &[u8], wanted: Board) -> Result<(), ImageError> {
     let read =
         |at: u64, bytes| Some(first.get(usize::try_from(at).ok()?..)?.get(..bytes)?.to_vec());
-    let table = gpt::read_copy(512, first.len() as u64 / 512, read);
-    let all = table.and_then(|(_, head, entries)| gpt::partitions(&gpt::header(&head)?, &entries));
+    let all = gpt::read_partitions(512, first.len() as u64 / 512, read);
     match gpt::board(&all.unwrap_or_default()) {
         Some(found) if found != wanted => Err(ImageError::Board { found, wanted }),
         Some(_) | None => Ok(()),
