@@ -56,24 +56,28 @@ pub enum Refusal {
     Packages { found: String, version: String },
 }
 
-/// Returns the next version, or `None` if nothing has changed since the latest. One that lacks a file is built anew.
-fn next_version(latest: Option<&Entry>, sources: &Sources) -> Result<Option<String>, Refusal> {
+/// Returns `true` if a board needs a new version: something has changed since the latest, or that lacks a file.
+fn is_due(latest: Option<&Entry>, sources: &Sources) -> bool {
+    let Some(latest) = latest.filter(|_| sources.version.is_none()) else { return true };
+    let lacks_macos = sources.needs_macos && !latest.files.contains_key("corebox-macos");
+    let is_lost = !latest.withdrawn && (lacks_macos || !sources.used.contains(&latest.version));
+    latest.inputs != sources.inputs || is_lost
+}
+
+/// Returns the next version of a board.
+fn next_version(latest: Option<&Entry>, sources: &Sources) -> Result<String, Refusal> {
     let all = sources.used.iter().chain(latest.map(|entry| &entry.version));
     let highest = all.filter_map(|version| Version::parse(version).ok()).max();
     if let Some(wanted) = &sources.version {
         let taken = highest.map(|it| it.to_string()).filter(|highest| !is_older(highest, wanted));
-        return taken.map_or(Ok(Some(wanted.clone())), |taken| Err(Refusal::Version(taken)));
+        return taken.map_or(Ok(wanted.clone()), |taken| Err(Refusal::Version(taken)));
     }
 
     let own = sources.own_version.split('-').next().unwrap_or_default().to_owned();
-    let Some(highest) = highest else { return Ok(Some(own)) };
+    let Some(highest) = highest else { return Ok(own) };
     let latest = latest.ok_or(Refusal::Lost(sources.board))?;
     let version = latest.version.clone();
-    let lacks_macos = sources.needs_macos && !latest.files.contains_key("corebox-macos");
-    let is_lost = !latest.withdrawn && (lacks_macos || !sources.used.contains(&version));
-    if latest.inputs == sources.inputs && !is_lost {
-        Ok(None)
-    } else if !sources.has_latest_commit {
+    if !sources.has_latest_commit {
         Err(Refusal::Commit(version))
     } else if latest.withdrawn && sources.is_latest_commit {
         Err(Refusal::Withdrawn(version))
@@ -81,7 +85,7 @@ fn next_version(latest: Option<&Entry>, sources: &Sources) -> Result<Option<Stri
         Err(Refusal::Packages { found: sources.packages_date.clone(), version })
     } else {
         let raised = Version::new(highest.major, highest.minor, highest.patch + 1).to_string();
-        Ok(Some(if is_older(&raised, &own) { own } else { raised }))
+        Ok(if is_older(&raised, &own) { own } else { raised })
     }
 }
 
@@ -91,8 +95,7 @@ fn next_version(latest: Option<&Entry>, sources: &Sources) -> Result<Option<Stri
 /// - `base NAME SHA256` for each file that the patches and the list of changes need
 /// - `image BOARD NAME SHA256` for each disk that has to update to it
 pub fn plan(boards: &[(Feed, Sources)]) -> Result<String, Refusal> {
-    let due = boards.iter().map(|(feed, sources)| next_version(feed.versions.first(), sources));
-    if due.collect::<Result<Vec<_>, _>>()?.iter().all(Option::is_none) {
+    if !boards.iter().any(|(feed, sources)| is_due(feed.versions.first(), sources)) {
         let lines = boards.iter().filter_map(|(feed, sources)| {
             let offered = feed.versions.first().filter(|entry| !entry.withdrawn)?;
             Some(format!("current {}={}\n", offered.version, sources.packages_date))
@@ -103,10 +106,10 @@ pub fn plan(boards: &[(Feed, Sources)]) -> Result<String, Refusal> {
     let (mut version, mut text) = (String::new(), String::new());
     for (feed, sources) in boards {
         let latest = feed.versions.first();
-        let changed = Sources { inputs: "another board has changed".to_owned(), ..sources.clone() };
-        let higher = next_version(latest, &changed)?
-            .filter(|it| version.is_empty() || is_older(&version, it));
-        version = higher.unwrap_or(version);
+        let own = next_version(latest, sources)?;
+        if version.is_empty() || is_older(&version, &own) {
+            version = own;
+        }
 
         let payloads = feed.versions.iter().take(PATCHES_MAX).map(|entry| &entry.payload);
         for File { url, sha256, .. } in
