@@ -24,13 +24,19 @@ pub const TOOLS: &[(&str, &str)] = &[
     ("mksquashfs", "squashfs-tools"),
     ("mmd", "mtools"),
     ("mmdebstrap", "mmdebstrap"),
-    ("objcopy", "binutils"),
+    (OBJCOPY, "binutils"),
     ("systemd-sysusers", "systemd"),
     ("tar", "tar"),
     ("veritysetup", "cryptsetup-bin"),
     ("xorriso", "xorriso"),
     ("xz", "xz-utils"),
 ];
+
+/// The `objcopy` for this computer's board. That for another one comes with its cross compiler.
+const OBJCOPY: &str = match Board::OWN {
+    Board::Amd64 => "x86_64-linux-gnu-objcopy",
+    Board::Arm64 => "aarch64-linux-gnu-objcopy",
+};
 
 /// Program directories that may be missing in `PATH`.
 const SYSTEM_FOLDERS: &str = "/usr/local/sbin:/usr/sbin:/sbin:/usr/bin:/bin";
