@@ -40,10 +40,13 @@ const NO_FLOOR: &str = "none";
 const OWN_PACKAGE: &str = "corebox";
 const COMMIT_DIGITS: usize = 8;
 
+/// The client for macOS. It is the same program in the feed of each board, and so has one name.
+const MACOS: &str = "corebox-macos";
+
 /// Files of a build that get a signature beside them, if it has them. `*` stands for the version.
 const SIGNED: [&str; 13] = [
     "corebox",
-    "corebox-macos",
+    MACOS,
     "corebox_*_amd64.deb",
     "corebox_*_arm64.deb",
     "corebox.img.zst",
@@ -381,8 +384,7 @@ fn published_name(pattern: &str, version: &str, board: Board) -> String {
         return pattern.replace('*', version);
     }
     let (stem, ending) = pattern.split_at(pattern.find('.').unwrap_or(pattern.len()));
-    // It is the same program in each feed that has it.
-    let stem = if stem.ends_with("-macos") { stem.to_owned() } else { board.file(stem) };
+    let stem = if stem == MACOS { stem.to_owned() } else { board.file(stem) };
     format!("{stem}-{version}{ending}")
 }
 

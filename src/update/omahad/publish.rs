@@ -270,7 +270,7 @@ fn unpack_image(image: &Image, data: &[u8]) -> io::Result<Vec<u8>> {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use std::fs;
 
     use serde_json::{Value, json};
@@ -281,7 +281,7 @@ pub(super) mod tests {
     use base::disk::Files;
 
     /// Writes a small build, whose system depends on `about`.
-    pub(in crate::omahad) fn write_build(folder: &Path, mut about: Value) {
+    pub(crate) fn write_build(folder: &Path, mut about: Value) {
         let (usr, mut builder) = (about.to_string().repeat(4096), TreeBuilder::new(SALT));
         builder.add(usr.as_bytes());
         let tree = builder.finish();

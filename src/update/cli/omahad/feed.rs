@@ -193,3 +193,76 @@ fn sign(
     ));
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use tempfile::{TempDir, tempdir};
+
+    use super::*;
+    use crate::omahad::feed::read;
+    use crate::omahad::publish::tests::write_build;
+    use crate::wire::feed::Entry;
+    use crate::wire::payload::key::tests::pair;
+    use base::board::Board::{self, Amd64, Arm64};
+
+    fn publish(feed: &TempDir, version: &str, boards: &[Board], floor: Option<&str>) {
+        let dist = tempdir().unwrap();
+        for board in boards {
+            let build = dist.path().join(board.directory());
+            std::fs::create_dir_all(&build).unwrap();
+            write_build(&build, json!({"version": version, "board": board}));
+        }
+
+        let (feed, floor) = (Some(feed.path().to_owned()), floor.map(str::to_owned));
+        let flags = PublishFlags { feed, floor, former_key: None, any_key: true };
+        flags.publish((dist.path(), 1), &pair(1).0, None, &mut Output::kept().0).unwrap();
+    }
+
+    /// Returns a property of the latest entry in the feed of each board.
+    fn latest<T>(feed: &TempDir, property: impl Fn(Entry) -> T) -> [T; 2] {
+        let entry =
+            |board| read(feed.path(), board, &pair(1).1).unwrap().unwrap().versions.remove(0);
+        Board::ALL.map(entry).map(property)
+    }
+
+    #[test]
+    fn later_board_has_no_floor_from_before_its_time() {
+        let feed = tempdir().unwrap();
+        publish(&feed, "1.0.0", &[Amd64], None);
+        publish(&feed, "2.0.0", &[Amd64, Arm64], Some("1.0.0"));
+        assert_eq!(latest(&feed, |entry| entry.floor), ["1.0.0", ""]);
+
+        publish(&feed, "3.0.0", &[Amd64, Arm64], Some("2.0.0"));
+        assert_eq!(latest(&feed, |entry| entry.floor), ["2.0.0"; 2]);
+    }
+
+    #[test]
+    fn renewal_reaches_each_feed_that_has_the_version() {
+        let (feed, keys) = (tempdir().unwrap(), tempdir().unwrap());
+        let key = keys.path().join("key.pem");
+        std::fs::write(&key, SigningKey::new_pem(&[1; 32])).unwrap();
+        let renew = |withdraw: Option<&str>, current: Option<&str>| {
+            let current = current.map(|version| (version.to_owned(), "2027-01-02".to_owned()));
+            let (folder, withdraw) = (feed.path().to_owned(), withdraw.map(str::to_owned));
+            let renew = Renew {
+                folder,
+                key: key.clone(),
+                former_key: None,
+                any_key: true,
+                withdraw,
+                current,
+            };
+            renew.run(&mut Output::kept().0).is_ok()
+        };
+        publish(&feed, "1.0.0", &[Amd64], None);
+        publish(&feed, "2.0.0", &[Amd64, Arm64], None);
+
+        assert!(renew(None, Some("1.0.0")) && !renew(None, Some("3.0.0")));
+        assert!(renew(None, Some("2.0.0")));
+        assert_eq!(latest(&feed, |entry| entry.packages_date), ["2027-01-02"; 2]);
+
+        assert!(renew(Some("2.0.0"), None) && !renew(Some("3.0.0"), None));
+        assert_eq!(latest(&feed, |entry| entry.withdrawn), [true; 2]);
+    }
+}
