@@ -17,7 +17,9 @@ pub fn main(applets: &[Applet], args: impl IntoIterator<Item = OsString>) -> Exi
     let args = in_order(args.into_iter().collect());
     let mut output = Output::of_process();
     let exit = match pick(applets, &args) {
-        _ if let Some(name) = of_machines(&args).filter(|_| cfg!(not(target_os = "linux"))) => {
+        _ if cfg!(not(target_os = "linux"))
+            && let Some(name) = of_machines(&args) =>
+        {
             base::cli::needs_linux(name, &mut output)
         }
         Pick::Applet(applet, args) => run(applet, args),
