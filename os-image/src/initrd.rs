@@ -114,6 +114,7 @@ fn file(path: &str) -> &str {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use base::board::Board;
 
     const DEPENDENCIES: &str = "\
         k/dm-verity.ko: k/dm-bufio.ko k/dm-mod.ko\n\
@@ -130,5 +131,10 @@ mod tests {
         assert_eq!(plan.always, "dm-mod.ko\ndm-bufio.ko\ndm-verity.ko\n");
         assert_eq!(plan.devices, "pci:a* libata.ko ahci.ko\npci:b* libata.ko ahci.ko\n");
         assert_eq!(plan.modules.len(), 5);
+    }
+
+    #[test]
+    fn each_board_can_verify_its_system() {
+        assert!(Board::ALL.into_iter().all(|board| lines(WANTED, board).contains(&"dm-verity")));
     }
 }

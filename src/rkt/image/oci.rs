@@ -232,3 +232,16 @@ fn or_default<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(
 ) -> Result<T, D::Error> {
     Ok(Option::deserialize(from)?.unwrap_or_default())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_config_for_this_cpu_is_taken() {
+        for board in Board::ALL {
+            let config = format!(r#"{{"os":"linux","architecture":"{board}"}}"#);
+            assert_eq!(Settings::parse(config.as_bytes()).is_ok(), board == Board::OWN, "{board}");
+        }
+    }
+}

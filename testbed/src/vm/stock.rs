@@ -24,15 +24,13 @@ const FIRMWARE: &str = "/usr/share/OVMF";
 /// Start of the root partition, in bytes.
 const ROOT_AT: u64 = 128 << 20;
 
-/// System of a server, by the program that has made its initrd.
+/// System of a server.
 #[derive(Debug, Clone, Copy)]
-pub enum Initrd {
-    /// That of Debian.
-    InitramfsTools,
-    /// That of Fedora, and of Ubuntu 26.04.
-    Dracut,
-    /// That of Debian for arm64.
-    Arm64,
+pub enum System {
+    Debian,
+    /// With the initrd of Fedora, and of Ubuntu 26.04.
+    DebianWithDracut,
+    DebianForArm64,
 }
 
 /// Writes the disk of a server, with its network and the lab's key for root. `options` are for its kernel.
@@ -40,7 +38,7 @@ pub fn disk(
     lab: &Lab,
     number: u8,
     path: &Path,
-    initrd: Initrd,
+    system: System,
     options: &str,
 ) -> Result<(), LabError> {
     let (key, emulated) = (lab.key().public(), emulator_options()?);
@@ -65,10 +63,10 @@ pub fn disk(
         "cp --sparse=always $1 $0; mkdir $0.mounted; mount -o loop,offset={ROOT_AT} $0 $0.mounted\n{}chmod +x $0.mounted/lab-init",
         files.iter().map(put).collect::<String>()
     );
-    let stock = crate::peers().join(match initrd {
-        Initrd::InitramfsTools => "stock/disk.raw",
-        Initrd::Dracut => "stock-dracut/disk.raw",
-        Initrd::Arm64 => "stock-arm64/disk.raw",
+    let stock = crate::peers().join(match system {
+        System::Debian => "stock/disk.raw",
+        System::DebianWithDracut => "stock-dracut/disk.raw",
+        System::DebianForArm64 => "stock-arm64/disk.raw",
     });
     Program::line("unshare --mount sh -euc")
         .arg(script)
@@ -91,14 +89,14 @@ pub fn spec(lab: &Lab, number: u8, disk: PathBuf) -> Result<Spec, LabError> {
 /// Returns a server with one disk.
 pub fn plain(lab: &Lab, number: u8, options: &str) -> Result<Spec, LabError> {
     let path = lab.folder(&format!("node{number}"))?.join("stock.raw");
-    disk(lab, number, &path, Initrd::InitramfsTools, &format!("root=LABEL=stock {options}"))?;
+    disk(lab, number, &path, System::Debian, &format!("root=LABEL=stock {options}"))?;
     spec(lab, number, path)
 }
 
 /// Returns such a server with an arm64 CPU.
 pub fn arm64(lab: &Lab, number: u8) -> Result<Spec, LabError> {
     let path = lab.folder(&format!("node{number}"))?.join("stock.raw");
-    disk(lab, number, &path, Initrd::Arm64, "root=LABEL=stock")?;
+    disk(lab, number, &path, System::DebianForArm64, "root=LABEL=stock")?;
     Ok(Spec { board: Board::Arm64, processors: 2, ..spec(lab, number, path)? })
 }
 

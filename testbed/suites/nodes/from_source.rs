@@ -134,6 +134,7 @@ fn project_runs_from_its_dockerfile_and_its_logs_need_no_ssh() {
     steps.step("a bad build changes nothing", || {
         site.refused("printf 'FROM scratch\\nCOPY missing /' > Bad; sed 's/build: ./build: {dockerfile: Bad}/' compose.yaml > bad.yaml; corebox deploy bad.yaml", "`docker build` has failed");
         site.refused("printf 'FROM scratch\\nCOPY page /' > Bad; sed -i 's/  web:/&\\n    platform: linux\\/arm64/' bad.yaml; corebox deploy bad.yaml", "it is for arm64, which no machine has");
+        site.refused("printf 'FROM --platform=linux/arm64 scratch\\nCOPY page /' > Bad; sed -i /platform:/d bad.yaml; corebox deploy bad.yaml", "and not for linux/amd64");
     });
     steps.step("Podman keeps the health check of a Dockerfile", || podman(&site));
     steps.step("a one-off command has the image, and is listed", || {

@@ -8,7 +8,7 @@ use testbed::net::Net;
 use testbed::operator::{Operator, with_agent};
 use testbed::process::{Lifetime, Program, RunningProgram};
 use testbed::progress::{Steps, say};
-use testbed::vm::stock::{self, Initrd, OLD_FILE};
+use testbed::vm::stock::{self, OLD_FILE, System};
 use testbed::vm::{Boot, Firmware, Spec, config_drive, update_key};
 use testbed::{hoster, inputs, wait};
 
@@ -177,7 +177,7 @@ fn soak_install_takes_a_mirror_and_keeps_data_and_boot_order() {
     let mut spec = Spec { boot: Boot::Variables, ..stock::spec(lab, 2, data).unwrap() };
     let halves = ["a", "b"].map(|half| (half, lab.dir().join(format!("{half}.raw"))));
     let options = "console=ttyS0 root=/dev/md0 mirror=/dev/nvme0n1p3,/dev/nvme1n1p3";
-    stock::disk(lab, 2, &halves[0].1, Initrd::InitramfsTools, options).unwrap();
+    stock::disk(lab, 2, &halves[0].1, System::Debian, options).unwrap();
     Program::line("cp --sparse=always").args([&halves[0].1, &halves[1].1]).run(BOOT).unwrap();
     for (half, path) in halves {
         let drive = format!("if=none,id={half},format=raw,cache=unsafe,file={}", path.display());
@@ -236,7 +236,7 @@ fn soak_install_switches_from_dracut_on_a_mirror() {
     let lab = owner.cluster.lab();
     let [first, second] = ["a.raw", "b.raw"].map(|name| lab.dir().join(name));
     let options = "console=ttyS0 root=/dev/md0 rd.auto mirror=/dev/vda3,/dev/nvme0n1p3";
-    stock::disk(lab, 1, &first, Initrd::Dracut, options).unwrap();
+    stock::disk(lab, 1, &first, System::DebianWithDracut, options).unwrap();
     Program::line("cp --sparse=always").args([&first, &second]).run(BOOT).unwrap();
 
     let mut spec = Spec { firmware: Firmware::Bios, ..stock::spec(lab, 1, first).unwrap() };
