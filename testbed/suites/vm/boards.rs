@@ -29,6 +29,8 @@ const COMPOSE: &str = "name: shop
 services:
   both: {image: both, expose: [80], deploy: {mode: global}, x-service: {HealthyWithin: 20min}}
   one: {image: coreos/example, deploy: {replicas: 2}}
+  notes: {image: both, volumes: [notes:/data], x-service: {HealthyWithin: 20min}}
+volumes: {notes: }
 ";
 
 fn built(name: &str) -> PathBuf {
@@ -75,6 +77,11 @@ fn soak_arm64_server_joins_members_of_another_cpu_and_updates() {
             .unwrap());
     };
     let [member, worker] = [MEMBER, WORKER].map(|number| cluster.machine(number).ssh());
+    steps.step("a stack is deployed before the cluster has its CPU", || {
+        fs::write(operator.home.join("compose.yaml"), COMPOSE).unwrap();
+        operator.until("fleetctl list-machines --no-legend | grep .", BOOT).unwrap();
+        long("corebox deploy");
+    });
 
     steps.step("it is installed, with a kernel option, and ROOT fills its disk", || {
         long(&format!(
@@ -87,8 +94,8 @@ fn soak_arm64_server_joins_members_of_another_cpu_and_updates() {
     });
     steps.step("its container is reached from the member, and a service for x86-64 stays away", || {
         worker.start_docker(BOOT).unwrap();
-        fs::write(operator.home.join("compose.yaml"), COMPOSE).unwrap();
-        long("corebox deploy");
+        operator.until("corebox why one.shop@1 | grep 'arm64, which the image is not for'", LONG).unwrap();
+        wait::until("its instance", LONG, || worker.run("docker ps | grep both")).unwrap();
 
         assert_eq!(worker.run("docker ps --format '{{.Names}}'").unwrap().trim().split('.').next(), Some("both"));
         assert_eq!(worker.run("docker ps --quiet | wc -l").unwrap().trim(), "1");
@@ -97,7 +104,24 @@ fn soak_arm64_server_joins_members_of_another_cpu_and_updates() {
         let address = worker.run(address).unwrap();
         let page = wait::until("the page", BOOT, || member.run(&format!("{pages} {address}")));
         assert!(page.unwrap().contains(PAGE));
-        operator.run("corebox why one.shop@1 | grep 'its CPU is arm64'").unwrap();
+    });
+    steps.step("rkt runs the variant for arm64", || {
+        let pod =
+            "sudo rkt run --insecure-options=image --net=none both --exec=cat -- /www/index.html";
+        assert!(worker.run_within(pod, BOOT).unwrap().contains(PAGE));
+    });
+    steps.step("a volume moves to it, and its backup is restored on x86-64", || {
+        let note = "/var/lib/docker/volumes/shop_notes/_data/note";
+        let [on_member, on_worker] =
+            [member, worker].map(|it| it.run("cat /etc/machine-id").unwrap());
+        member.root(&format!("echo first > {note}")).unwrap();
+
+        long(&format!("corebox data move shop_notes --machine {}", on_worker.trim()));
+        worker.root(&format!("echo second >> {note}")).unwrap();
+        long("corebox data backup shop");
+
+        long(&format!("corebox data restore shop --yes --machine {}", on_member.trim()));
+        assert_eq!(member.root(&format!("cat {note}")).unwrap(), "first\nsecond\n");
     });
 
     let (_files, old) = (
