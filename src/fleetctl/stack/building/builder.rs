@@ -4,10 +4,12 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
+use std::path::PathBuf;
 use std::process::Stdio;
 
 use tokio::process::{Child, Command};
 
+use super::context::config_in;
 use base::board::Board;
 use base::exit::Hint;
 use fleet_api::wire::built::{ALGORITHM, is_digest};
@@ -29,6 +31,8 @@ pub(super) enum BuildError {
     Platform { found: String, wanted: String },
     #[error("it is for {0}, which no machine has")]
     NoMachine(Board),
+    #[error("its directory has `{}`, whose secret could get into the image", .0.display())]
+    Config(PathBuf),
 }
 
 impl Hint for BuildError {
@@ -44,6 +48,9 @@ impl Hint for BuildError {
                 Some("remove the platform from each `FROM` of its Dockerfile".to_owned())
             }
             Self::NoMachine(_) => Some("remove `platform` from the service".to_owned()),
+            Self::Config(_) => Some(
+                "move the cluster's directory elsewhere, or name it in `.dockerignore`".to_owned(),
+            ),
             Self::NoProgram | Self::Start(..) | Self::Failed(..) | Self::NoDigest(_) => None,
         }
     }
@@ -65,6 +72,10 @@ impl<'a> Built<'a> {
         platform: &str,
         pulls: bool,
     ) -> Result<Self, BuildError> {
+        if let Some(config) = config_in(program, arguments) {
+            return Err(BuildError::Config(config));
+        }
+
         // The usual tag may be that of an earlier build, or of one that runs at the same time.
         let own = format!("{repository}:build-{}", hex::encode(base::random::secret::<4>()));
         let words = ["build", "-t", repository, "-t", &own, "--platform", platform]

@@ -8,6 +8,7 @@
 
 mod archive;
 mod builder;
+mod context;
 mod upload;
 
 use std::cell::{Cell, RefCell};
