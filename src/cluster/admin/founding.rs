@@ -248,6 +248,8 @@ impl Folder {
             Err(error) => return invalid(format!("cannot create `{}`: {error}", self.0.display())),
             Ok(()) => {}
         }
+        // It is often made in a project, where `git add .` would take the secret.
+        write(&self.0.join(".gitignore"), "*\n")?;
         write(&self.member(), member)?;
         write(&self.worker(), worker)
     }

@@ -59,6 +59,7 @@ fn new_cluster_replaces_nothing() {
     is_refused(&owner, &format!("mkdir other; cd other; {new}"), "the context `shop` exists");
     assert_eq!(owner.run(files).unwrap(), before);
     assert_eq!(owner.run("find shop .config -type f -perm /077").unwrap(), "");
+    assert_eq!(owner.run("git init -q; git ls-files -o --exclude-standard shop").unwrap(), "");
     owner.run("for file in shop/*; do coreos-cloudinit -validate -from-file $file; done").unwrap();
 }
 
