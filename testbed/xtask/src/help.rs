@@ -209,8 +209,8 @@ Of `data`:
   --rounds N         how many times; figures are medians [default: 3]
 
 Of `etcd`:
-  --rows NAME…       only these rows: put-64 put-1000 put-1 put-1-three put-three get-64 list-8
-                     txn-64 watch fill start idle put-v2 get-v2 compact
+  --rows NAME…       only these rows: put-64 put-1000 put-1 put-1-three put-1-follower get-1-follower
+                     put-three get-64 list-8 txn-64 large watch fill start idle put-v2 get-v2 compact
   --rounds N         how many times, but for fill, idle and compact; figures are medians [default: 3]
   --seconds N        how long each load lasts [default: 3]
   --idle-seconds N   how long the idle are looked at [default: 120]
