@@ -234,7 +234,7 @@ pub(crate) fn serve_socket(
             return;
         }
         if stopping.is_cancelled() {
-            sockets::ignore_new_clients(&*incoming);
+            sockets::refuse_new_clients(&*incoming);
             timeout(LAST_ACCEPTS, accept(&mut *incoming, &permits, &serve)).await.ok();
         }
         sockets::close(&*incoming);

@@ -2,32 +2,19 @@
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-#[cfg(target_os = "linux")]
-use socket2::{SockFilter, SockRef};
+use socket2::SockRef;
 use tokio::time::Instant;
 
 use base::cli::daemon::{keep_socket, release_socket};
 use base::limits::CONNECT_TIMEOUT;
 use base::net::{Address, Incoming, Net, first_address, within};
 
-/// Program of classic BPF that drops each TCP segment with the flag SYN.
-#[cfg(target_os = "linux")]
-const WITHOUT_SYN: [SockFilter; 4] = {
-    const LOAD_BYTE: u16 = 0x30;
-    const JUMP_IF_SET: u16 = 0x45;
-    const KEEP_BYTES: u16 = 0x06;
-    const OFFSET_OF_FLAGS: u32 = 13;
-    const SYN: u32 = 0x02;
-    [
-        SockFilter::new(LOAD_BYTE, 0, 0, OFFSET_OF_FLAGS),
-        SockFilter::new(JUMP_IF_SET, 0, 1, SYN),
-        SockFilter::new(KEEP_BYTES, 0, 0, 0),
-        SockFilter::new(KEEP_BYTES, 0, 0, u32::MAX),
-    ]
-};
+/// Index that no interface has.
+const NO_INTERFACE: Option<NonZeroU32> = NonZeroU32::new(i32::MAX as u32);
 
 pub(crate) struct Sockets {
     net: Arc<dyn Net>,
@@ -86,19 +73,18 @@ impl Sockets {
     }
 }
 
-/// Lets no further client into the queue, so that it can run empty before [`close`]. Such a client repeats its SYN,
-/// and is then refused.
-pub(super) fn ignore_new_clients(incoming: &dyn Incoming) {
+/// Refuses new clients, so that the queue can run empty before [`close`]. Handshakes under way still complete. A filter
+/// for SYN would need `CAP_NET_ADMIN`.
+pub(super) fn refuse_new_clients(incoming: &dyn Incoming) {
     let Some(descriptor) = incoming.descriptor() else { return };
-    let attached: io::Result<()> =
-        base::linux_only!(SockRef::from(&descriptor).attach_filter(&WITHOUT_SYN));
-    if let Err(error) = attached {
+    // On Linux this is `SO_BINDTOIFINDEX`, which holds for IPv6 too.
+    if let Err(error) = SockRef::from(&descriptor).bind_device_by_index_v4(NO_INTERFACE) {
         tracing::warn!(%error, "the last clients may be reset");
     }
 }
 
-/// Refuses new clients from now on, so that they try another machine. systemd's copy of the socket would accept them
-/// until it is closed too, and then reset them.
+/// Stops listening, so that clients try another machine. systemd's copy of the socket would accept them until it is
+/// closed too, and then reset them.
 pub(super) fn close(incoming: &dyn Incoming) {
     if let Some(descriptor) = incoming.descriptor()
         && let Err(error) = rustix::net::shutdown(descriptor, rustix::net::Shutdown::Read)
@@ -110,10 +96,7 @@ pub(super) fn close(incoming: &dyn Incoming) {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    use tokio::time::timeout;
 
     use super::*;
     use base::net::TokioNet;
@@ -124,16 +107,15 @@ mod tests {
         let mut incoming = net.bind(&Address::Tcp((Ipv4Addr::LOCALHOST, 0).into())).await.unwrap();
         let address = incoming.local();
         let mut early = net.connect(&address).await.unwrap();
+        let refusal = async || net.connect(&address).await.err().map(|error| error.kind());
 
-        ignore_new_clients(&*incoming);
-        let late = timeout(Duration::from_millis(50), net.connect(&address)).await;
-        assert!(late.is_err(), "a late client has got an answer");
+        refuse_new_clients(&*incoming);
+        assert_eq!(refusal().await, Some(io::ErrorKind::ConnectionRefused));
 
         early.write_u8(7).await.unwrap();
         assert_eq!(incoming.accept().await.unwrap().0.read_u8().await.unwrap(), 7);
 
         close(&*incoming);
-        let refusal = net.connect(&address).await.err().unwrap();
-        assert_eq!(refusal.kind(), io::ErrorKind::ConnectionRefused);
+        assert_eq!(refusal().await, Some(io::ErrorKind::ConnectionRefused));
     }
 }
