@@ -63,6 +63,10 @@ const PEERS: &[Need] = &[Need::Tools, Need::Archive, Need::Clients, Need::Sandbo
 const UNIT_EXT4: &str = "package(init)&test(/^(live|reserve|root_check)::/)";
 /// Module of `os-image` that calls apt.
 const UNIT_APT: &str = "package(os-image)&test(/^apt::/)";
+/// Tests that `qemu-user` cannot run. It makes a `fork` of each `vfork`, so `posix_spawn` does not report a missing
+/// program, and it lacks `SO_BINDTOIFINDEX`.
+const NOT_EMULATED: &str = "test(=host::linux::tests::keeps_the_contract)|\
+    test(errors_name_the_missing_program)|test(client_at_a_stop_is_served_or_refused)";
 /// Tests of `sim` that take seconds.
 const SIM_QUICK: &str = "test(/^(different_seeds|members_connect|members_heal|fenced_unit)/)";
 /// Modules of `cli` that use user namespaces.
@@ -166,7 +170,8 @@ fn other_board(cases: &[&str]) -> Result<(), Failure> {
     let board = Board::OTHER;
     build::programs_for(board, &["corebox"])?;
 
-    let tests = nextest::command("run", "--lib --bins --test cli --no-fail-fast").args(cases);
+    let what = format!("--lib --bins --test cli --no-fail-fast --filterset {}", not(NOT_EMULATED));
+    let tests = nextest::command("run", &what).args(cases);
     let tests = tests.env("COREBOX_BIN", Build::Dev.program_for(board, "corebox"));
     board.emulated(board.targeted(tests)?)?.run()
 }
