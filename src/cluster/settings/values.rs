@@ -194,8 +194,9 @@ pub(crate) fn losses(
     let mut losses = Vec::new();
     let [was_on, is_on] =
         [before, after].map(|all| all.get(&BACKUP).map(|backup| !backup.place.is_empty()));
-    let is_on = is_on.or(was_on.map(|_| configured.contains_key(BACKUP.name)));
-    if was_on.unwrap_or(has_backups) && is_on == Some(false) {
+    let is_configured = configured.contains_key(BACKUP.name);
+    let is_on = is_on.or(was_on.map(|_| is_configured));
+    if was_on.unwrap_or(is_configured || has_backups) && is_on == Some(false) {
         losses.push(
             "the store is no longer backed up, and the cluster loses its access to any backups in a bucket"
                 .to_owned(),
@@ -480,6 +481,13 @@ mod tests {
                 "{old}, {new}: {said}"
             );
         }
+    }
+
+    #[test]
+    fn bucket_of_the_configs_is_lost_also_before_its_first_backup() {
+        let configured = Configured::from([(BACKUP.name.into(), "s3://backups".into())]);
+        let said = losses(&Settings::default(), &after("backup=off").unwrap(), &configured, false);
+        assert!(said.concat().contains("no longer backed up"), "{said:?}");
     }
 
     #[test]
