@@ -11,8 +11,9 @@ use crate::gather::Facts;
 use crate::routes;
 use crate::state::{data_of, options_of};
 use fleet_api::wire::stack_api::History;
+use fleet_api::wire::stack_record::{ReleasedService, StackRelease};
 use fleet_api::wire::unit_file::FLEET_SECTION;
-use fleet_api::wire::{UnitFile, built, image};
+use fleet_api::wire::{UnitFile, UnitHash, built, image};
 
 /// Digits of a digest in a line.
 const DIGEST_DIGITS: usize = 12;
@@ -49,6 +50,26 @@ struct Past {
     secrets: Vec<Values>,
     /// Variables that had a value for the version that runs.
     variables: BTreeSet<String>,
+    /// `true` if no release has recorded those, as for a service of 0.3.0 or of a restore. Any may then have had one.
+    lacks_variables: bool,
+}
+
+impl Past {
+    /// Takes the variables of the version with a hash, or else those of the last deploy that has recorded any.
+    fn of<'a>(
+        services: impl Iterator<Item = (&'a StackRelease, &'a ReleasedService)> + Clone,
+        hash: UnitHash,
+    ) -> Self {
+        let is_released = services.clone().next().is_some();
+        let recorded =
+            services.filter(|(it, own)| it.origin.is_some() || !own.variables.is_empty());
+        let best = recorded.map(|(_, own)| own).max_by_key(|own| own.hash == hash);
+        Self {
+            secrets: Vec::new(),
+            variables: best.map_or_default(|own| own.variables.clone()),
+            lacks_variables: is_released && best.is_none(),
+        }
+    }
 }
 
 impl Facts {
@@ -110,14 +131,11 @@ impl Cluster {
         let private = self.private(env_secret(&new.file), new).await?;
         let next = Version { unit: new.unit.as_str(), file: &new.file, private };
 
-        let mut past = Past::default();
         let releases = history.record.releases.iter();
         let services =
             releases.filter_map(|it| Some((it, history.contents_of(it)?.service(unit)?)));
+        let mut past = Past::of(services.clone(), file.hash());
         for (release, service) in services {
-            if service.hash == file.hash() {
-                past.variables.clone_from(&service.variables);
-            }
             if release.failure.is_empty()
                 && versions_of(stack, file) != versions_of(stack, &new.file)
             {
@@ -230,7 +248,16 @@ fn compare(
     let returning = returning((&old_secrets, &new_secrets), past);
     let of_values = (!emptied.is_empty())
         .then(|| format!("{key} loses the value of {}; perhaps `.env` is missing", list(&emptied)));
-    let losses = of_values.into_iter().chain(routes::lost_guards(key, &old_route, &new_route));
+    let unset =
+        service.variables.iter().filter(|(_, has_value)| !**has_value).map(|(name, _)| name);
+    let unsure = list(unset.filter(|name| past.lacks_variables && !emptied.contains(name)));
+    let of_unknown = (!unsure.is_empty()).then(|| {
+        format!("{key} gets no value for {unsure}, and its last deploy has not recorded whether it had one")
+    });
+    let losses = of_values
+        .into_iter()
+        .chain(of_unknown)
+        .chain(routes::lost_guards(key, &old_route, &new_route));
     Difference {
         lines: lines.chain(change("data", &old_data, &new_data)).collect(),
         losses: losses.chain(leak(key, &list(&returning))).collect(),

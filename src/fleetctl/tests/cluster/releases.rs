@@ -476,6 +476,40 @@ async fn missing_variable_replaces_no_deployed_value() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn missing_variable_replaces_no_value_of_an_older_client() {
+    let sites = deployed(&[]).await;
+    let service =
+        |version| with(&plain("web", version), "labels: {url: '${URL:-dev}', port: '${PORT:-80}'}");
+    let set = |text| sites.node().file(".env", text);
+    set("URL=production\n");
+    deploy_as_before(&sites, &[service(1)], 1).await;
+    sites.pass(10).await;
+
+    set("");
+    expect(sites.deploy("", &service(1)).await, 1, "web gets no value for PORT, URL, and");
+
+    set("URL=production\n");
+    expect(sites.deploy("", &service(1)).await, 0, "runs version 1");
+    expect(sites.deploy("", &service(2)).await, 0, "runs version 2");
+
+    deploy_as_before(&sites, &[service(3)], u32::MAX).await;
+    sites.pass(10).await;
+    set("");
+    expect(sites.deploy("", &service(3)).await, 1, "web loses the value of URL;");
+}
+
+#[tokio::test(start_paused = true)]
+async fn unchanged_deploy_records_that_no_variable_has_a_value() {
+    let sites = deployed(&[]).await;
+    let service = |version| with(&plain("web", version), "labels: {port: '${PORT:-80}'}");
+    deploy_as_before(&sites, &[service(1)], 1).await;
+    sites.pass(10).await;
+
+    expect(sites.deploy("", &service(1)).await, 0, "runs version 1");
+    expect(sites.deploy("", &service(2)).await, 0, "runs version 2");
+}
+
+#[tokio::test(start_paused = true)]
 async fn other_project_under_a_derived_name_needs_consent() {
     let sites = deployed(&[]).await;
     let deploy = async |project: &str, flags: &str| {
