@@ -3,12 +3,12 @@
 //! It takes no lock, so that it holds up no deploy. It only adds to the boards of a recorded image, and a deploy that
 //! removes its jobs tries those boards itself.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::boards;
+use crate::boards::{self, Untried};
 use crate::cluster::{Cluster, by_id, is_leader};
 use crate::compose;
 use crate::error::Result;
@@ -17,18 +17,23 @@ use base::backoff::Backoff;
 use base::board::Board;
 use base::exit::chain;
 use fleet_api::wire::UnitName;
+use fleet_api::wire::api::Machine;
 use fleet_api::wire::image::{self, Pin, PinRequest};
 use rpc::keys::Keys;
 
 /// Time between two looks at the machines.
 const INTERVAL: Duration = Duration::from_secs(10);
-/// Time between two looks at the services, while the boards stay the same. It grows while a pull fails, since
-/// registries limit their rate.
-const DELAYS: Backoff = Backoff::new(Duration::from_mins(1), Duration::from_hours(1));
+/// Time between two looks at the services, while the boards stay the same.
+const SERVICES_INTERVAL: Duration = Duration::from_mins(1);
+/// Time before an image is tried again. Registries limit their rate, and its service may fit no machine of that CPU.
+const DELAYS: Backoff = Backoff::new(SERVICES_INTERVAL, Duration::from_hours(1));
+
+/// Time of the next trial and the further delays, by the name of a service and the reference of its image.
+type Retries = BTreeMap<(UnitName, String), (Instant, Backoff)>;
 
 /// Works whenever the machine with this id is fleet's leader.
 pub async fn keep_trying(cluster: &Cluster, keys: &dyn Keys, machine: &str) -> ! {
-    let (mut known, mut due, mut delays) = (BTreeSet::new(), Instant::now(), DELAYS);
+    let (mut known, mut due, mut retries) = (BTreeSet::new(), Instant::now(), Retries::new());
     loop {
         sleep(INTERVAL).await;
         if !is_leader(keys, machine).await.unwrap_or(false) {
@@ -38,41 +43,48 @@ pub async fn keep_trying(cluster: &Cluster, keys: &dyn Keys, machine: &str) -> !
 
         let present = boards::open(&machines);
         let is_new = !present.is_subset(&known);
-        // Each image is tried on amd64 if that is the only board.
-        let is_plain = present.iter().all(Board::is_default) && !is_new;
+        // A deploy tries each image on amd64 if that is the only board.
+        let is_plain = present.iter().all(Board::is_default) && retries.is_empty();
         known = present;
-        if is_plain || (!is_new && Instant::now() < due) {
+        if is_new {
+            retries.clear();
+        } else if is_plain || Instant::now() < due {
             continue;
         }
 
-        let tried = cluster.try_deployed(&known).await;
-        let tried = tried.inspect_err(|why| tracing::warn!(why = chain(why), "images not tried"));
-        if is_new || tried.is_ok_and(|is_complete| is_complete) {
-            delays.reset();
+        if let Err(why) = cluster.try_deployed(&by_id(machines), &mut retries).await {
+            tracing::warn!(why = chain(&why), "images not tried");
         }
-        due = Instant::now() + delays.next_wait();
+        due = Instant::now() + SERVICES_INTERVAL;
     }
 }
 
 impl Cluster {
-    /// Tries the image of each service's stable version on some boards. Returns `false` if a pull has failed.
-    async fn try_deployed(&self, present: &BTreeSet<Board>) -> Result<bool> {
-        let mut deployed = self.with_untried(present).await?;
-        if deployed.is_empty() {
-            return Ok(true);
-        }
+    /// Tries the image of each service's stable version on the boards of some machines, unless its retry is not due.
+    async fn try_deployed(
+        &self,
+        machines: &BTreeMap<String, Machine>,
+        retries: &mut Retries,
+    ) -> Result<()> {
+        let deployed = self.with_untried(&boards::open(machines.values())).await?;
+        let mut earlier = std::mem::take(retries);
 
-        let machines = by_id(self.machines().await?);
-        let mut is_complete = true;
-        // One at a time, so that a machine that has just returned keeps room on its disk and its link.
-        for (service, pin) in &mut deployed {
-            for failure in self.try_boards(vec![(&*service, &mut *pin)], &machines).await? {
-                tracing::warn!(unit = %service.unit, board = %failure.board, why = failure.why, "image not tried");
-                is_complete = false;
+        // One at a time, so that a machine that has just returned keeps room on its link.
+        for (service, mut pin) in deployed {
+            let key = (service.unit.clone(), pin.reference.clone());
+            let (mut due, mut delays) = earlier.remove(&key).unwrap_or((Instant::now(), DELAYS));
+            if due <= Instant::now() {
+                for Untried { board, why, .. } in
+                    self.try_boards(vec![(&service, &mut pin)], machines).await?
+                {
+                    tracing::warn!(unit = %service.unit, %board, why, "image not tried");
+                }
+                self.record_boards(&service, &pin).await?;
+                due = Instant::now() + delays.next_wait();
             }
-            self.record_boards(service, pin).await?;
+            retries.insert(key, (due, delays));
         }
-        Ok(is_complete)
+        Ok(())
     }
 
     /// Returns the services whose images are untried on one of some boards.
