@@ -134,7 +134,8 @@ fn project_runs_from_its_dockerfile_and_its_logs_need_no_ssh() {
     steps.step("a bad build changes nothing", || {
         site.refused("printf 'FROM scratch\\nCOPY missing /' > Bad; sed 's/build: ./build: {dockerfile: Bad}/' compose.yaml > bad.yaml; corebox deploy bad.yaml", "`docker build` has failed");
         site.refused("printf 'FROM scratch\\nCOPY page /' > Bad; sed -i 's/  web:/&\\n    platform: linux\\/arm64/' bad.yaml; corebox deploy bad.yaml", "it is for arm64, which no machine has");
-        site.refused("printf 'FROM --platform=linux/arm64 scratch\\nCOPY page /' > Bad; sed -i /platform:/d bad.yaml; corebox deploy bad.yaml", "and not for linux/amd64");
+        site.develop("mkdir /tmp/other; echo '/usr/bin/docker \"$@\" | sed s,linux/amd64,linux/arm64,' | sed '1i #!/bin/sh' > /tmp/other/docker; chmod +x /tmp/other/docker");
+        site.refused("PATH=/tmp/other:$PATH corebox deploy", "is for linux/arm64, and not for linux/amd64");
         site.refused("XDG_CONFIG_HOME=/tmp corebox cluster new own --members 192.0.2.1 --ssh-key ~/.ssh/authorized_keys; corebox deploy", "whose secret could get into the image");
         site.develop("rm -r own");
     });
