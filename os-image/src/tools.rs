@@ -24,7 +24,7 @@ pub const TOOLS: &[(&str, &str)] = &[
     ("mksquashfs", "squashfs-tools"),
     ("mmd", "mtools"),
     ("mmdebstrap", "mmdebstrap"),
-    (OBJCOPY, "binutils"),
+    (objcopy_for(Board::OWN), "binutils"),
     ("systemd-sysusers", "systemd"),
     ("tar", "tar"),
     ("veritysetup", "cryptsetup-bin"),
@@ -32,11 +32,13 @@ pub const TOOLS: &[(&str, &str)] = &[
     ("xz", "xz-utils"),
 ];
 
-/// The `objcopy` for this computer's board. That for another one comes with its cross compiler.
-const OBJCOPY: &str = match Board::OWN {
-    Board::Amd64 => "x86_64-linux-gnu-objcopy",
-    Board::Arm64 => "aarch64-linux-gnu-objcopy",
-};
+/// Returns the `objcopy` for a board. That for another one than this computer's comes with its cross compiler.
+const fn objcopy_for(board: Board) -> &'static str {
+    match board {
+        Board::Amd64 => "x86_64-linux-gnu-objcopy",
+        Board::Arm64 => "aarch64-linux-gnu-objcopy",
+    }
+}
 
 /// Program directories that may be missing in `PATH`.
 const SYSTEM_FOLDERS: &str = "/usr/local/sbin:/usr/sbin:/sbin:/usr/bin:/bin";
@@ -94,7 +96,7 @@ pub(crate) fn objcopy<A: AsRef<OsStr>>(
     board: Board,
     arguments: impl IntoIterator<Item = A>,
 ) -> Result<(), ToolError> {
-    run(&format!("{}-linux-gnu-objcopy", board.cpu()), arguments).map(drop)
+    run(objcopy_for(board), arguments).map(drop)
 }
 
 /// Like [`run`], with further environment variables.
