@@ -13,6 +13,7 @@ use base::cli::context::{Access, Members};
 use base::cli::environment;
 use base::durable_file::{self, Attributes};
 use base::net::tls::{Holder, Issued, Role, Secret, read_key_file, uncertified};
+use fleet_api::wire::directory::{FORMER_SECRETS, MEMBER, WORKER};
 use provision::cli::config_file::cloud_config_in;
 use provision::wire::cloud_config::config::CloudConfig;
 use provision::wire::cloud_config::tls_secret::TlsSecret;
@@ -21,11 +22,6 @@ use provision::wire::kept::{SEED, SettingsCopy};
 use provision::wire::kubernetes::Kubernetes;
 use provision::wire::trust::Membership;
 use rpc::wire::trust::{OWNER, Token};
-
-const MEMBER: &str = "member.yml";
-const WORKER: &str = "worker.yml";
-/// File with the secrets before the last rotations. Backups of their time need them.
-const FORMER_SECRETS: &str = "former-secrets";
 
 /// Public keys below `~/.ssh` that the machines get by default.
 const SSH_KEYS: [&str; 3] = ["id_ed25519.pub", "id_ecdsa.pub", "id_rsa.pub"];

@@ -18,6 +18,7 @@ pub mod built;
 pub mod container_check;
 pub mod copies;
 pub mod data;
+pub mod directory;
 pub mod events;
 pub mod guards;
 pub mod history;

@@ -7,6 +7,7 @@ use std::{fmt, fs, io};
 use serde::{Deserialize, Serialize};
 
 use crate::wire::data;
+use crate::wire::directory::{FORMER_SECRETS, MEMBER};
 use base::net::tls::Secret;
 use base::s3::{Location, LocationError};
 use rpc::wire::trust::seal_key;
@@ -49,7 +50,7 @@ impl Source {
         let variables = Location::VARIABLES.into_iter();
         let variables = variables.filter_map(|name| Some((name.to_owned(), variable(name)?)));
 
-        let (config, former) = (directory.join("member.yml"), directory.join("former-secrets"));
+        let (config, former) = (directory.join(MEMBER), directory.join(FORMER_SECRETS));
         let read = |path: &Path| {
             fs::read_to_string(path).map_err(|error| SourceError::Read(path.to_owned(), error))
         };

@@ -12,6 +12,7 @@ use tokio::process::{Child, Command};
 use super::context::config_in;
 use base::board::Board;
 use base::exit::Hint;
+use base::tasks::blocking;
 use fleet_api::wire::built::{ALGORITHM, is_digest};
 use stacks::compose::Build;
 
@@ -72,7 +73,8 @@ impl<'a> Built<'a> {
         platform: &str,
         pulls: bool,
     ) -> Result<Self, BuildError> {
-        if let Some(config) = config_in(program, arguments) {
+        let searched = arguments.clone();
+        if let Some(config) = blocking(move || config_in(program, &searched)).await {
             return Err(BuildError::Config(config));
         }
 

@@ -5,9 +5,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use base::glob;
+use fleet_api::wire::directory::{MEMBER, WORKER};
 
 /// Names of the configs, each with its key for a secret.
-const CONFIGS: [(&str, &str); 2] = [("member.yml", "tls-secret:"), ("worker.yml", "token:")];
+const CONFIGS: [(&str, &str); 2] = [(MEMBER, "tls-secret:"), (WORKER, "token:")];
 
 /// Line of a `.dockerignore`.
 #[derive(Debug)]
@@ -19,7 +20,8 @@ struct Rule {
 
 impl Rule {
     fn parse(line: &str) -> Option<Self> {
-        let (is_comment, line) = (line.starts_with('#'), line.trim());
+        let is_comment = line.starts_with('#');
+        let line = line.trim();
         let parts = line.trim_prefix('!').trim().split('/').filter(|it| !["", "."].contains(it));
         let parts: Vec<_> = parts.map(str::to_owned).collect();
         (!is_comment && !parts.is_empty())
@@ -71,6 +73,8 @@ fn is_config(file: &Path, name: &str) -> bool {
 }
 
 /// Returns the path of a config that a build with these arguments would get. The last argument is its directory.
+///
+/// It looks only at the files that the build will read, and follows no link.
 pub(super) fn config_in(program: &str, arguments: &[String]) -> Option<PathBuf> {
     let top = Path::new(arguments.last()?);
     let named = arguments.array_windows().find(|[flag, _]| flag == "-f");
