@@ -37,6 +37,7 @@ mod batches;
 mod boards;
 mod busy;
 mod commands;
+mod consents;
 mod copies;
 mod data;
 mod delegated;

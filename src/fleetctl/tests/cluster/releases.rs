@@ -27,11 +27,11 @@ pub(super) fn data(key: &str, version: u32) -> String {
     with(&plain(key, version), "volumes: [one:/data]")
 }
 
-fn with(service: &str, keys: &str) -> String {
+pub(super) fn with(service: &str, keys: &str) -> String {
     service.replace("image: db", &format!("image: db, {keys}"))
 }
 
-fn routed(key: &str, version: u32, more: &str) -> String {
+pub(super) fn routed(key: &str, version: u32, more: &str) -> String {
     let route =
         format!("{QUICK}, HealthCheck: 'exec:pass', Port: 80, Route: 'Host(`shop.example`)'{more}");
     plain(key, version).replace(QUICK, &route)
@@ -56,7 +56,7 @@ pub(super) fn running(sites: &Sites) -> BTreeSet<String> {
 }
 
 #[track_caller]
-fn runs(sites: &Sites, wanted: &str) {
+pub(super) fn runs(sites: &Sites, wanted: &str) {
     assert_eq!(Vec::from_iter(running(sites)).join(" "), wanted);
 }
 
@@ -86,7 +86,7 @@ pub(super) async fn problems(sites: &Sites) -> Vec<String> {
     all.into_iter().flat_map(|stack| stack.problems).map(|problem| problem.text).collect()
 }
 
-async fn deployed(all: &[&[String]]) -> Sites {
+pub(super) async fn deployed(all: &[&[String]]) -> Sites {
     let sites = with_flannel(2).await;
     for services in all {
         expect(sites.deploy("--prune", &services.join(", ")).await, 0, "Deploying release");
@@ -95,7 +95,7 @@ async fn deployed(all: &[&[String]]) -> Sites {
 }
 
 /// Deploys as a client of 0.3.0 does: one request for each service, all with one time.
-async fn deploy_as_before(sites: &Sites, services: &[String], time: u32) {
+pub(super) async fn deploy_as_before(sites: &Sites, services: &[String], time: u32) {
     // No digest is recorded, so the next deploy asks for that of the running container.
     sites.registry.lock().insert("0".to_owned(), '0');
     let paths = vec![sites.compose_file(&services.join(", "))];
@@ -425,108 +425,6 @@ async fn second_writer_of_some_data_is_refused_unless_a_file_shares_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn losses_need_consent_in_a_deploy_and_in_each_kind_of_rollback() {
-    const LOGIN: &str =
-        ", Login: 'ada:$$2y$$04$$abcdefghijklmnopqrstuvwxyzabcdefghijklmnopqrstuvwxyz0'";
-    let upgraded = data("db", 2).replace("one:", "two:");
-    let sites = deployed(&[&[data("db", 1), routed("web", 1, "")]]).await;
-    expect(
-        sites.deploy("--yes", &[upgraded.clone(), routed("web", 1, LOGIN)].join(", ")).await,
-        0,
-        "web: logins: none becomes ada",
-    );
-
-    for (command, loss) in [
-        ("corebox rollback shop", "the data `shop_two` is left behind"),
-        ("corebox rollback shop", "web loses its `Login`"),
-        ("corebox rollback db.shop", "the data `shop_two` is left behind"),
-        ("rollback web.shop 1", "web loses its `Login`"),
-    ] {
-        expect(sites.fleetctl(command).await, 1, loss);
-    }
-    let renamed = [upgraded, routed("site", 1, "")].join(", ");
-    expect(sites.deploy("--prune", &renamed).await, 1, "site loses its `Login`");
-    runs(&sites, "db=2 web=1");
-
-    expect(
-        sites.fleetctl("corebox rollback shop --yes").await,
-        0,
-        "db: data: shop_two becomes shop_one",
-    );
-}
-
-#[tokio::test(start_paused = true)]
-async fn missing_variable_replaces_no_deployed_value() {
-    let sites = deployed(&[]).await;
-    let service = with(&plain("web", 1), "labels: {url: 'db://me:${PASSWORD:-dev}@db'}");
-    let service = service.replace("[V=1]", "[V=1, KEY, 'OTHER=${OTHER}']");
-    let set = |text| sites.node().file(".env", text);
-    set("KEY=one\nOTHER=two\nPASSWORD=three\n");
-    expect(sites.deploy("", &service).await, 0, "runs version 1");
-
-    set("");
-    expect(sites.deploy("", &service).await, 1, "web loses the value of KEY, OTHER, PASSWORD;");
-    let (_, plan) = sites.deploy("--plan", &service).await;
-    assert!(
-        plan.contains("  variables: KEY is removed, OTHER changes") && !plan.contains("two"),
-        "{plan}"
-    );
-    expect(sites.deploy("--yes", &service).await, 0, "runs version 2");
-    expect(sites.deploy("", &service.replace("V=1", "V=2")).await, 0, "runs version 3");
-}
-
-#[tokio::test(start_paused = true)]
-async fn missing_variable_replaces_no_value_of_an_older_client() {
-    let sites = deployed(&[]).await;
-    let service =
-        |version| with(&plain("web", version), "labels: {url: '${URL:-dev}', port: '${PORT:-80}'}");
-    let set = |text| sites.node().file(".env", text);
-    set("URL=production\n");
-    deploy_as_before(&sites, &[service(1)], 1).await;
-    sites.pass(10).await;
-
-    set("");
-    expect(sites.deploy("", &service(1)).await, 1, "web gets no value for PORT, URL, and");
-
-    set("URL=production\n");
-    expect(sites.deploy("", &service(1)).await, 0, "runs version 1");
-    expect(sites.deploy("", &service(2)).await, 0, "runs version 2");
-
-    deploy_as_before(&sites, &[service(3)], u32::MAX).await;
-    sites.pass(10).await;
-    set("");
-    expect(sites.deploy("", &service(3)).await, 1, "web loses the value of URL;");
-}
-
-#[tokio::test(start_paused = true)]
-async fn unchanged_deploy_records_that_no_variable_has_a_value() {
-    let sites = deployed(&[]).await;
-    let service = |version| with(&plain("web", version), "labels: {port: '${PORT:-80}'}");
-    deploy_as_before(&sites, &[service(1)], 1).await;
-    sites.pass(10).await;
-
-    expect(sites.deploy("", &service(1)).await, 0, "runs version 1");
-    expect(sites.deploy("", &service(2)).await, 0, "runs version 2");
-}
-
-#[tokio::test(start_paused = true)]
-async fn other_project_under_a_derived_name_needs_consent() {
-    let sites = deployed(&[]).await;
-    let deploy = async |project: &str, flags: &str| {
-        let folder = sites.node().folder.path().join(project).join("docker");
-        std::fs::create_dir_all(&folder).unwrap();
-        let file =
-            crate::tests::write(&folder, "c.yaml", &format!("services: {{{}}}", plain("db", 1)));
-        sites.fleetctl(&format!("deploy {flags} {file}")).await
-    };
-
-    expect(deploy("store", "").await, 0, "Deploying release 1 of docker");
-    expect(deploy("wiki", "").await, 1, "/store/docker, and this is ");
-    expect(deploy("wiki", "--name docker").await, 0, "Deploying release 2 of docker");
-    expect(deploy("wiki", "").await, 0, "runs version 1");
-}
-
-#[tokio::test(start_paused = true)]
 async fn name_leads_to_an_unhealthy_instance_while_none_is_healthy() {
     let checked = plain("db", 1).replace(QUICK, &format!("{QUICK}, HealthCheck: 'exec:slow'"));
     let sites = deployed(&[&[with(&checked, "volumes: [one:/data]")]]).await;
@@ -593,15 +491,6 @@ async fn release_that_is_too_large_for_one_write_changes_nothing() {
     expect(sites.deploy("", &plain("web", 2)).await, 1, "the release is too large");
     runs(&sites, "web=1");
     assert_eq!(record(&sites, "shop").await, full);
-}
-
-#[tokio::test(start_paused = true)]
-async fn rollback_asks_before_it_ends_the_isolation() {
-    let sites = deployed(&[&[plain("web", 1)]]).await;
-    expect(sites.deploy("--isolate", &plain("web", 2)).await, 0, "Deploying release 2");
-
-    expect(sites.fleetctl("corebox rollback shop").await, 1, "shop loses its isolation");
-    runs(&sites, "web=2 isolated");
 }
 
 #[tokio::test(start_paused = true)]
