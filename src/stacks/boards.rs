@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::Cluster;
 use crate::compose;
 use crate::error::Result;
-use crate::images::is_local;
 use crate::preflight::{Answer, Failure, Outcome, Place, Preflight};
 use crate::progress::Warning;
 use crate::state::ClusterState;
@@ -100,7 +99,8 @@ impl Cluster {
         jobs: &[Preflight<'_>],
         machines: &BTreeMap<String, Machine>,
     ) -> Result<Vec<Outcome>> {
-        let (mut outcomes, boards) = (self.run(jobs).await?, open(machines.values()));
+        let mut outcomes = self.run(jobs).await?;
+        let boards = open(machines.values());
         if boards.len() < 2 {
             return Ok(outcomes);
         }
@@ -126,7 +126,8 @@ impl Cluster {
         mut images: Vec<(&'a compose::Service, &mut Pin)>,
         machines: &BTreeMap<String, Machine>,
     ) -> Result<Vec<Untried<'a>>> {
-        let (boards, mut jobs, mut asked) = (open(machines.values()), Vec::new(), Vec::new());
+        let boards = open(machines.values());
+        let (mut jobs, mut asked) = (Vec::new(), Vec::new());
         for (at, (service, pin)) in images.iter_mut().enumerate() {
             for board in untried(&service.file, pin, &boards) {
                 // A build has one variant.
@@ -155,15 +156,15 @@ impl Cluster {
 
 /// Returns those of some boards that a file allows, and on which its image is untried.
 pub(crate) fn untried(file: &UnitFile, pin: &Pin, boards: &BTreeSet<Board>) -> Vec<Board> {
-    let unknown = boards.iter().filter(|board| pin.variants.has(**board).is_none());
-    unknown.copied().filter(|board| allowed_by(file).contains(board)).collect()
+    let allowed = &allowed_by(file) & boards;
+    allowed.into_iter().filter(|board| pin.variants.has(*board).is_none()).collect()
 }
 
 /// Returns the job that describes the recorded image of a service.
 fn trial<'a>(service: &'a compose::Service, pin: &Pin) -> Preflight<'a> {
     let words = match &*pin.reference {
         "" => ["get", &service.image, "never"],
-        reference => ["get", reference, if is_local(service) { "never" } else { "missing" }],
+        reference => ["get", reference, "missing"],
     };
     Preflight::new(service, Place::Any, &words)
 }

@@ -44,14 +44,13 @@ struct Version<'a> {
 }
 
 /// A service in the releases that have succeeded.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Past {
     /// Its secret values in each, the oldest first.
     secrets: Vec<Values>,
-    /// Variables that had a value for the version that runs.
-    variables: BTreeSet<String>,
-    /// `true` if no release has recorded those, as for a service of 0.3.0 or of a restore. Any may then have had one.
-    lacks_variables: bool,
+    /// Variables that had a value for the version that runs. `None` if its releases have not recorded those, as for a
+    /// service of 0.3.0 or of a restore. Any may then have had one.
+    variables: Option<BTreeSet<String>>,
 }
 
 impl Past {
@@ -64,11 +63,8 @@ impl Past {
         let recorded =
             services.filter(|(it, own)| it.origin.is_some() || !own.variables.is_empty());
         let best = recorded.map(|(_, own)| own).max_by_key(|own| own.hash == hash);
-        Self {
-            secrets: Vec::new(),
-            variables: best.map_or_default(|own| own.variables.clone()),
-            lacks_variables: is_released && best.is_none(),
-        }
+        let variables = best.map(|own| own.variables.clone());
+        Self { secrets: Vec::new(), variables: variables.or((!is_released).then(BTreeSet::new)) }
     }
 }
 
@@ -91,6 +87,13 @@ impl Facts {
                 let line =
                     format!("image: digest {old:.DIGEST_DIGITS$} becomes {new:.DIGEST_DIGITS$}");
                 difference.lines.insert(0, line);
+            }
+
+            for (board, is_for_it) in images.former_boards(new, state) {
+                if is_for_it == Some(false) && state.runs_globally_on(new, board) {
+                    let key = &new.key;
+                    difference.losses.push(format!("{key} stops on each machine with {board}"));
+                }
             }
             all.insert(new.unit.as_str(), difference);
         }
@@ -250,7 +253,7 @@ fn compare(
         .then(|| format!("{key} loses the value of {}; perhaps `.env` is missing", list(&emptied)));
     let unset =
         service.variables.iter().filter(|(_, has_value)| !**has_value).map(|(name, _)| name);
-    let unsure = list(unset.filter(|name| past.lacks_variables && !emptied.contains(name)));
+    let unsure = list(unset.filter(|name| past.variables.is_none() && !emptied.contains(name)));
     let of_unknown = (!unsure.is_empty()).then(|| {
         format!("{key} gets no value for {unsure}, and its last deploy has not recorded whether it had one")
     });
@@ -290,7 +293,7 @@ fn emptied<'a>(
     });
     of_container
         .map(|(name, _)| name)
-        .chain(past.variables.iter().filter(|it| is_unset(it)))
+        .chain(past.variables.iter().flatten().filter(|it| is_unset(it)))
         .collect()
 }
 
@@ -343,7 +346,7 @@ mod tests {
             |text| Version { unit: service.unit.as_str(), file: &file, private: values(text) };
         let secrets = earlier.iter().chain([&old]).map(|text| values(text)).collect();
 
-        let past = Past { secrets, ..Past::default() };
+        let past = Past { secrets, variables: Some(BTreeSet::new()) };
         compare("shop", (&version(old), &version(new)), &service, &past)
     }
 

@@ -131,11 +131,9 @@ impl Cluster {
 
     /// Returns the services outside of a stack that have one of its routes.
     async fn holders_of_routes(&self, stack: &Stack, state: &ClusterState) -> Result<Vec<Member>> {
-        let mut files = self.files().await?;
-        let others = self.services().await?.into_iter().filter_map(|service| {
-            let (name, file) = files.remove_entry(&service.name.parse().ok()?)?;
-            let is_other = state.members.iter().all(|own| own.name != name);
-            (is_other && service.current().is_some()).then_some(Member { name, service, file })
+        let others = self.all_members().await?.into_iter().filter(|other| {
+            state.members.iter().all(|own| own.name != other.name)
+                && other.service.current().is_some()
         });
         Ok(others.filter(|old| stack.services.iter().any(|new| has_route_of(new, old))).collect())
     }

@@ -140,42 +140,51 @@ impl Images {
         stack.services.iter().filter_map(of).collect()
     }
 
-    /// Tries the new images on the boards on which they are untried, and names the boards that a service leaves.
-    /// Returns the failure that would stop a global service on some machines.
-    pub(crate) async fn try_boards(
+    /// Tries the new images on the boards on which they are untried. Returns the pulls that have failed.
+    pub(crate) async fn try_boards<'a>(
         &mut self,
         cluster: &Cluster,
-        (stack, state): (&Stack, &ClusterState),
-        report: &mut impl Report,
-    ) -> Result<Option<StackError>> {
+        (stack, state): (&'a Stack, &ClusterState),
+    ) -> Result<Vec<Untried<'a>>> {
         let service = |key: &str| stack.services.iter().find(|service| service.key == key);
         let images = self.new.iter_mut().filter_map(|(key, pin)| Some((service(key)?, pin)));
-        let failures = cluster.try_boards(images.collect(), &state.machines).await?;
+        cluster.try_boards(images.collect(), &state.machines).await
+    }
 
-        let mut stop = None;
-        for failure @ Untried { service, board, why } in &failures {
-            if !service.unit.is_template() && state.boards_of(service).contains(board) {
-                let (image, key) = (self.name(service).to_owned(), service.key.clone());
-                stop = Some(StackError::NotTried { image, key, board: *board, why: why.clone() });
-            }
-            report.warn(failure.warning());
-        }
+    /// Names the boards that each service leaves, or stays off after some failed pulls.
+    pub(crate) fn warn_of_boards(
+        &self,
+        (stack, state): (&Stack, &ClusterState),
+        failures: &[Untried<'_>],
+        report: &mut impl Report,
+    ) {
+        failures.iter().for_each(|failure| report.warn(failure.warning()));
 
         for service in &stack.services {
-            let (key, Some(new)) = (&*service.key, self.new.get(&service.key)) else { continue };
-            let old = state.file(service).and_then(|file| state.pin(service, file));
-            let had = old.map_or_default(|old| usable(&service.file, Some(&old.variants)));
-            for board in had {
+            let key = &*service.key;
+            for (board, is_for_it) in self.former_boards(service, state) {
                 let has_failed =
                     failures.iter().any(|it| (&*it.service.key, it.board) == (key, board));
-                match new.variants.has(board) {
+                match is_for_it {
                     None if !has_failed => report.warn(Warning::Away { key, board }),
                     Some(false) => report.warn(Warning::Dropped { key, board }),
                     None | Some(true) => {}
                 }
             }
         }
-        Ok(stop)
+    }
+
+    /// Returns the boards on which a service can run with its deployed image, and what is known there of its new one.
+    pub(crate) fn former_boards(
+        &self,
+        service: &compose::Service,
+        state: &ClusterState,
+    ) -> Vec<(Board, Option<bool>)> {
+        let old = state.file(service).and_then(|file| state.pin(service, file));
+        old.zip(self.new.get(&service.key)).map_or_default(|(old, new)| {
+            let had = usable(&service.file, Some(&old.variants));
+            had.into_iter().map(|board| (board, new.variants.has(board))).collect()
+        })
     }
 
     /// Returns the images for a translation.
@@ -298,8 +307,16 @@ pub(crate) async fn find(
         images.brought.extend(places.map(|place| (name.clone(), place)));
     }
 
-    let stop = images.try_boards(cluster, (stack, state), report).await?;
-    stop.map_or(Ok(images), Err)
+    let failures = images.try_boards(cluster, (stack, state)).await?;
+    images.warn_of_boards((stack, state), &failures, report);
+
+    match failures.into_iter().find(|it| state.runs_globally_on(it.service, it.board)) {
+        Some(Untried { service, board, why }) => {
+            let (image, key) = (images.name(service).to_owned(), service.key.clone());
+            Err(StackError::NotTried { image, key, board, why })
+        }
+        None => Ok(images),
+    }
 }
 
 /// Returns the images of the deployed versions. For one without a recorded digest, a machine says what it runs.

@@ -7,6 +7,7 @@ use crate::cluster::Cluster;
 use crate::error::{Result, StackError};
 use base::wait;
 use fleet_api::wire::api::Unit;
+use fleet_api::wire::image::{self, Pin};
 use fleet_api::wire::names::short_name;
 use fleet_api::wire::service_api::{Phase, Service, ServiceChange};
 use fleet_api::wire::stack::{STACK_KEY, stack_in_name};
@@ -69,6 +70,25 @@ impl Cluster {
             })
         };
         Ok(in_order(services.into_iter().filter_map(member)))
+    }
+
+    /// Returns the services of all stacks, and those without one.
+    pub(crate) async fn all_members(&self) -> Result<Vec<Member>> {
+        let mut files = self.files().await?;
+        let member = |service: Service| {
+            let (name, file) = files.remove_entry(&UnitName::parse(&service.name).ok()?)?;
+            Some(Member { name, service, file })
+        };
+        Ok(self.services().await?.into_iter().filter_map(member).collect())
+    }
+
+    /// Returns those of them whose file has a recorded image.
+    pub(crate) async fn pinned(&self) -> Result<Vec<(Member, Pin)>> {
+        let with_pin = |member: Member| {
+            let pin = member.service.images.get(&image::essence(&member.file).to_string())?.clone();
+            Some((member, pin))
+        };
+        Ok(self.all_members().await?.into_iter().filter_map(with_pin).collect())
     }
 
     /// Returns the units of `run` that belong to these services.

@@ -76,7 +76,8 @@ impl Cluster {
         let secrets = secrets::existing(self, &stack).await?;
         let (mut images, returns_to) = (Images::released(pins), Some(release.number));
         // A rollback does not wait for a registry that is down.
-        images.try_boards(self, (&stack, &state), report).await?;
+        let failures = images.try_boards(self, (&stack, &state)).await?;
+        images.warn_of_boards((&stack, &state), &failures, report);
         Ok(Facts {
             stack,
             state,

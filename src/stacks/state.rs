@@ -148,10 +148,11 @@ impl ClusterState {
         self.machines.keys().map(String::as_str).filter(is_free).collect()
     }
 
-    /// Returns the boards on which a service has instances. A drained machine does not count.
-    pub(crate) fn boards_of(&self, service: &compose::Service) -> BTreeSet<Board> {
+    /// Returns `true` for a global service with an instance on a board. A drained machine does not count.
+    pub(crate) fn runs_globally_on(&self, service: &compose::Service, board: Board) -> bool {
         let instances = self.member(service).into_iter().flat_map(|it| &it.service.instances);
-        boards::open(instances.filter_map(|it| self.machines.get(&it.machine_id)))
+        let machines = instances.filter_map(|it| self.machines.get(&it.machine_id));
+        !service.unit.is_template() && boards::open(machines).contains(&board)
     }
 
     /// Returns the place at which a service will need its image.

@@ -13,6 +13,7 @@ use crate::cluster::{Cluster, by_id, is_leader};
 use crate::compose;
 use crate::error::Result;
 use crate::images::record;
+use crate::members::Member;
 use base::backoff::Backoff;
 use base::board::Board;
 use base::exit::chain;
@@ -67,22 +68,30 @@ impl Cluster {
         retries: &mut Retries,
     ) -> Result<()> {
         let deployed = self.with_untried(&boards::open(machines.values())).await?;
-        let mut earlier = std::mem::take(retries);
+        retries.retain(|(unit, reference), _| {
+            deployed
+                .iter()
+                .any(|(service, pin)| (&service.unit, &pin.reference) == (unit, reference))
+        });
 
         // One at a time, so that a machine that has just returned keeps room on its link.
         for (service, mut pin) in deployed {
             let key = (service.unit.clone(), pin.reference.clone());
-            let (mut due, mut delays) = earlier.remove(&key).unwrap_or((Instant::now(), DELAYS));
-            if due <= Instant::now() {
-                for Untried { board, why, .. } in
-                    self.try_boards(vec![(&service, &mut pin)], machines).await?
-                {
-                    tracing::warn!(unit = %service.unit, %board, why, "image not tried");
-                }
-                self.record_boards(&service, &pin).await?;
-                due = Instant::now() + delays.next_wait();
+            let (due, delays) = retries.entry(key).or_insert((Instant::now(), DELAYS));
+            if Instant::now() < *due {
+                continue;
             }
-            retries.insert(key, (due, delays));
+
+            let known = pin.variants.clone();
+            for Untried { board, why, .. } in
+                self.try_boards(vec![(&service, &mut pin)], machines).await?
+            {
+                tracing::warn!(unit = %service.unit, %board, why, "image not tried");
+            }
+            if pin.variants != known {
+                self.record_boards(&service, &pin).await?;
+            }
+            *due = Instant::now() + delays.next_wait();
         }
         Ok(())
     }
@@ -92,13 +101,11 @@ impl Cluster {
         &self,
         present: &BTreeSet<Board>,
     ) -> Result<Vec<(compose::Service, Pin)>> {
-        let mut files = self.files().await?;
-        let untried = self.services().await?.into_iter().filter_map(|mut service| {
-            let (unit, file) = files.remove_entry(&UnitName::parse(&service.name).ok()?)?;
-            let pin = service.images.remove(&image::essence(&file).to_string())?;
-            let is_untried = !boards::untried(&file, &pin, present).is_empty();
-            is_untried.then(|| (compose::Service::deployed(unit, file), pin))
-        });
+        let untried =
+            self.pinned().await?.into_iter().filter_map(|(Member { name, file, .. }, pin)| {
+                let is_untried = !boards::untried(&file, &pin, present).is_empty();
+                is_untried.then(|| (compose::Service::deployed(name, file), pin))
+            });
         Ok(untried.collect())
     }
 

@@ -7,6 +7,7 @@ use crate::compose::{STAMP_KEY, Stack};
 use crate::error::{Result, StackError};
 use crate::gather::Facts;
 use crate::images::{self, Images, STAMP_DIGITS};
+use crate::members::Member;
 use crate::preflight::Preflight;
 use crate::secrets;
 use fleet_api::client::holdings::stack_of;
@@ -14,7 +15,7 @@ use fleet_api::wire::boards::usable;
 use fleet_api::wire::image::{self, Pin};
 use fleet_api::wire::outdated::{AUTO_UPDATE_KEY, updates_itself};
 use fleet_api::wire::service::SECTION;
-use fleet_api::wire::{UnitFile, UnitName, UnitOption, built};
+use fleet_api::wire::{UnitFile, UnitOption, built};
 
 /// Service whose image is a tag of a registry.
 #[derive(Debug, Clone, Default)]
@@ -41,20 +42,18 @@ pub enum UpdateObstacle {
 impl Cluster {
     /// Returns the services that run a known digest of a tag.
     pub async fn tagged(&self) -> Result<Vec<Tagged>> {
-        let files = self.files().await?;
-        let tagged = self.services().await?.into_iter().filter_map(|service| {
-            let (name, file) = files.get_key_value(&UnitName::parse(&service.name).ok()?)?;
+        let tagged = self.pinned().await?.into_iter().filter_map(|(member, pin)| {
+            let Member { name, service, file } = member;
             let tag =
-                image::named_in(file).filter(|tag| !tag.contains('@') && !built::is_own(tag))?;
-            let pin = service.images.get(&image::essence(file).to_string())?;
+                image::named_in(&file).filter(|tag| !tag.contains('@') && !built::is_own(tag))?;
             image::digest_of(&pin.reference)?;
 
             let runs = !service.is_stopped && (service.wanted > 0 || service.is_job);
             Some(Tagged {
-                stack: stack_of(name, file),
+                stack: stack_of(&name, &file),
                 tag: tag.to_owned(),
-                pin: pin.clone(),
-                updates_itself: runs && updates_itself(file),
+                pin,
+                updates_itself: runs && updates_itself(&file),
                 unit: service.name,
             })
         });
@@ -98,11 +97,12 @@ impl Cluster {
                 .await?
                 .remove(0)
                 .map_err(|why| images::not_pulled(&jobs[0], why))?;
-            let new = images::pin_of(&answer, &reference, None);
+            let new = images::pin_of(&answer, &reference, None).filter(|it| is_alike(recorded, it));
             let mut new = new.ok_or_else(|| refusal(UpdateObstacle::OtherImage))?;
 
             self.try_boards(vec![(&service, &mut new)], &state.machines).await?;
-            can_replace(&service.file, recorded, &new).map_err(refusal)?;
+            keeps_boards(&service.file, recorded, &new)
+                .ok_or_else(|| refusal(UpdateObstacle::FewerBoards))?;
             pins.insert(service.key.clone(), new);
 
             service.file = file;
@@ -130,14 +130,15 @@ impl Cluster {
     }
 }
 
-/// Checks that a unit loses nothing with a new image.
-fn can_replace(file: &UnitFile, old: &Pin, new: &Pin) -> std::result::Result<(), UpdateObstacle> {
-    // These two are a part of the unit, which only its Compose file can give anew.
-    let is_alike = (&new.volumes, new.has_check) == (&old.volumes, old.has_check);
-    is_alike.ok_or(UpdateObstacle::OtherImage)?;
+/// Compares what is a part of a unit, and what only its Compose file can give anew.
+fn is_alike(old: &Pin, new: &Pin) -> bool {
+    (&new.volumes, new.has_check) == (&old.volumes, old.has_check)
+}
 
+/// Returns `true` if a unit loses no CPU with a new image.
+fn keeps_boards(file: &UnitFile, old: &Pin, new: &Pin) -> bool {
     let [had, has] = [old, new].map(|pin| usable(file, Some(&pin.variants)));
-    had.is_subset(&has).ok_or(UpdateObstacle::FewerBoards)
+    had.is_subset(&has)
 }
 
 /// Returns a unit as its Compose file gives it for another digest. So the next deploy of that file changes nothing.
@@ -151,8 +152,6 @@ pub(crate) fn stamped(file: &UnitFile, digits: &str) -> Option<UnitFile> {
 
 #[cfg(test)]
 mod tests {
-    use std::assert_matches;
-
     use super::*;
     use base::board::Board;
     use fleet_api::wire::boards::Variants;
@@ -164,8 +163,8 @@ mod tests {
         let (plain, mut both) = (Pin::default(), Pin::default());
         both.variants.extend(&Variants::of(Board::Arm64, true));
 
-        assert_matches!(can_replace(&anywhere, &plain, &both), Ok(()));
-        assert_matches!(can_replace(&on_amd64, &both, &plain), Ok(()));
-        assert_matches!(can_replace(&anywhere, &both, &plain), Err(UpdateObstacle::FewerBoards));
+        assert!(keeps_boards(&anywhere, &plain, &both));
+        assert!(keeps_boards(&on_amd64, &both, &plain));
+        assert!(!keeps_boards(&anywhere, &both, &plain));
     }
 }

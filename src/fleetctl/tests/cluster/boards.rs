@@ -119,7 +119,7 @@ async fn cluster_tries_an_image_again_but_ever_less_often() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn global_service_leaves_no_cpu_for_a_failed_pull() {
+async fn global_service_leaves_a_cpu_only_with_consent() {
     let mut sites = with_image(&[Amd64, Arm64], 'a').await;
     expect(sites.deploy("", GLOBAL).await, 0, "runs version 1");
 
@@ -130,7 +130,10 @@ async fn global_service_leaves_no_cpu_for_a_failed_pull() {
 
     sites.all[1].can_pull = true;
     sites.registry.lock().insert("db".to_owned(), 'e');
-    expect(sites.deploy("--pull", GLOBAL).await, 0, "web leaves the machines with arm64");
+    expect(sites.deploy("--pull", GLOBAL).await, 1, "web stops on each machine with arm64");
+    assert_eq!(sites.images("web"), [('a', "m1"), ('a', "m2")]);
+
+    expect(sites.deploy("--pull --yes", GLOBAL).await, 0, "web leaves the machines with arm64");
     sites.pass(5).await;
     assert_eq!(sites.images("web"), [('e', "m1")]);
 }
