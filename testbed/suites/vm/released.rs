@@ -100,7 +100,7 @@ fn begin(steps: &Steps, commit: &str, secret: Option<&str>) -> (Cluster, Server)
     cluster.start_registry().unwrap();
     cluster.credentials = secret.map(|secret| Credentials::of_secret(secret).unwrap());
     let config = [
-        inputs::cluster(&cluster.discovery_url(1).unwrap()).as_str(),
+        inputs::with_long_timeouts(&inputs::cluster(&cluster.discovery_url(1).unwrap())).as_str(),
         if has_vulcand(commit) { "    - {name: vulcand.service, command: start}\n" } else { "" },
         &secret.map_or_default(|secret| format!("  tls-secret: {secret}\n")),
         &format!("  update: {{group: lab, server: '{}', reboot-strategy: 'off'}}\n", server_url()),
