@@ -8,6 +8,7 @@ use std::time::Duration;
 use super::cgroup::Cgroup;
 use crate::error::LabError;
 use crate::lab::Lab;
+use base::board::Board;
 
 /// Name of the node and of its directory.
 const NAME: &str = "debian";
@@ -45,7 +46,7 @@ pub fn run(lab: &Lab, file: &Path, script: &str, limit: Duration) -> Result<Stri
     Err(LabError::Failed { command: format!("a script in {NAME}"), status, output: output_text })
 }
 
-/// Returns the newest tree of packages that the image builder keeps.
+/// Returns the newest tree of packages that the image builder keeps for this computer's board.
 fn tree() -> Result<PathBuf, LabError> {
     let missing = || LabError::Missing("no packages are unpacked; `cargo xtask image`".to_owned());
     let trees = crate::from_xtask("COREBOX_TREES")?;
@@ -56,5 +57,8 @@ fn tree() -> Result<PathBuf, LabError> {
         let written = fs::metadata(path.join("finished")).ok()?.modified().ok()?;
         Some((written, path.join("tree")))
     });
-    finished.max().map(|(_, tree)| tree).ok_or_else(missing)
+
+    let libraries = format!("usr/lib/{}-linux-gnu", Board::OWN.cpu());
+    let own = finished.filter(|(_, tree)| tree.join(&libraries).exists());
+    own.max().map(|(_, tree)| tree).ok_or_else(missing)
 }
