@@ -1,4 +1,4 @@
-//! Names of the files in a cluster's directory.
+//! The files in a cluster's directory.
 
 /// Config of the members, with the cluster's secret.
 pub const MEMBER: &str = "member.yml";
@@ -6,3 +6,13 @@ pub const MEMBER: &str = "member.yml";
 pub const WORKER: &str = "worker.yml";
 /// The secrets before the last rotations. Backups of their time need them.
 pub const FORMER_SECRETS: &str = "former-secrets";
+
+/// Returns `true` if a file is one of the two configs, with its secret. It is read only if it has such a name.
+pub fn is_config(name: &str, read: impl FnOnce() -> Option<String>) -> bool {
+    let key = match name {
+        MEMBER => "tls-secret:",
+        WORKER => "token:",
+        _ => return false,
+    };
+    read().is_some_and(|text| text.starts_with("#cloud-config") && text.contains(key))
+}

@@ -12,6 +12,7 @@ use crate::compose::owners::{self, Owners};
 use crate::compose::tree::Item;
 use crate::compose::{FILE_BYTES_MAX, Found, Note, Notes, advice};
 use base::cli::context::is_name;
+use fleet_api::wire::directory::is_config;
 use fleet_api::wire::words::{line, word, word_after};
 
 /// Largest archive of a service, in bytes. Its unit must stay below 256 KiB.
@@ -273,6 +274,15 @@ impl<'a> Copies<'a> {
         match self.context.project.look(path, item)? {
             Found::Missing => Ok(()),
             Found::File { bytes, is_executable } => {
+                // A mount that names the file itself is meant.
+                if let Some((_, own)) = name.rsplit_once('/')
+                    && is_config(own, || base::text::decode(&bytes).ok())
+                {
+                    return Err(item.note(format!(
+                        "the container would get `{path}`, with a cluster's secret; move the cluster's directory elsewhere, or mount less"
+                    )));
+                }
+
                 let text = String::from_utf8_lossy(&bytes);
                 advice::of_copy(path, &text, item, self.context.stack, notes);
                 let is_private =

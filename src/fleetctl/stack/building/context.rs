@@ -5,10 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use base::glob;
-use fleet_api::wire::directory::{MEMBER, WORKER};
-
-/// Names of the configs, each with its key for a secret.
-const CONFIGS: [(&str, &str); 2] = [(MEMBER, "tls-secret:"), (WORKER, "token:")];
+use fleet_api::wire::directory::is_config;
 
 /// Line of a `.dockerignore`.
 #[derive(Debug)]
@@ -50,14 +47,9 @@ fn is_included(rules: &[Rule], path: &[String], is_directory: bool) -> bool {
     rules.iter().rfind(applies).is_none_or(|rule| rule.is_exception)
 }
 
-/// Returns the rules that `program` follows for a directory and a Dockerfile.
-fn rules(program: &str, directory: &Path, dockerfile: &Path) -> Vec<Rule> {
-    let endings = [".containerignore", ".dockerignore"];
-    let endings = &endings[usize::from(program != "podman")..];
-    let own = endings.iter().map(|ending| format!("{}{ending}", dockerfile.display()).into());
-    let mut files = own.chain(endings.iter().map(|name| directory.join(name)));
-
-    let text = files.find_map(|file: PathBuf| read(&file)).unwrap_or_default();
+/// Returns the rules in the first of some files that exists.
+fn rules(files: impl IntoIterator<Item = PathBuf>) -> Vec<Rule> {
+    let text = files.into_iter().find_map(|file| read(&file)).unwrap_or_default();
     text.lines().filter_map(Rule::parse).collect()
 }
 
@@ -65,22 +57,31 @@ fn read(file: &Path) -> Option<String> {
     base::text::decode(&base::net::tls::read_key_file(file).ok()?).ok()
 }
 
-fn is_config(file: &Path, name: &str) -> bool {
-    let key = CONFIGS.iter().find(|(own, _)| *own == name).map(|(_, key)| key);
-    key.is_some_and(|key| {
-        read(file).is_some_and(|text| text.starts_with("#cloud-config") && text.contains(key))
+/// Returns the path of a config that a build with these arguments would get. The last argument is its directory.
+pub(super) fn config_in(program: &str, arguments: &[String]) -> Option<PathBuf> {
+    let values = |wanted| {
+        arguments.array_windows().filter(move |[flag, _]| flag == wanted).map(|[_, value]| value)
+    };
+    let top = Path::new(arguments.last()?);
+    let dockerfile = values("-f").next().map_or_else(|| top.join("Dockerfile"), PathBuf::from);
+
+    let is_podman = program == "podman";
+    let endings = &[".containerignore", ".dockerignore"][usize::from(!is_podman)..];
+    let own = endings.iter().map(|ending| format!("{}{ending}", dockerfile.display()).into());
+    let of_top = rules(own.chain(endings.iter().map(|name| top.join(name))));
+
+    config_below(top, &of_top).or_else(|| {
+        let mut further =
+            values("--build-context").filter_map(|it| Some(Path::new(it.split_once('=')?.1)));
+        // Not each version of Podman reads the rules of a further directory.
+        further.find_map(|top| {
+            config_below(top, &rules((!is_podman).then(|| top.join(".dockerignore"))))
+        })
     })
 }
 
-/// Returns the path of a config that a build with these arguments would get. The last argument is its directory.
-///
-/// It looks only at the files that the build will read, and follows no link.
-pub(super) fn config_in(program: &str, arguments: &[String]) -> Option<PathBuf> {
-    let top = Path::new(arguments.last()?);
-    let named = arguments.array_windows().find(|[flag, _]| flag == "-f");
-    let dockerfile = named.map_or_else(|| top.join("Dockerfile"), |[_, file]| file.into());
-    let rules = rules(program, top, &dockerfile);
-
+/// Looks only at the files that the build will read, and follows no link.
+fn config_below(top: &Path, rules: &[Rule]) -> Option<PathBuf> {
     let mut open = vec![(top.to_owned(), Vec::new())];
     while let Some((directory, above)) = open.pop() {
         // A URL has no entries, and the build reports a directory that it cannot read.
@@ -89,11 +90,11 @@ pub(super) fn config_in(program: &str, arguments: &[String]) -> Option<PathBuf> 
             let path = || [&above[..], std::slice::from_ref(&name)].concat();
             let Ok(kind) = entry.file_type() else { continue };
 
-            if kind.is_dir() && is_included(&rules, &path(), true) {
+            if kind.is_dir() && is_included(rules, &path(), true) {
                 open.push((entry.path(), path()));
             } else if kind.is_file()
-                && is_config(&entry.path(), &name)
-                && is_included(&rules, &path(), false)
+                && is_config(&name, || read(&entry.path()))
+                && is_included(rules, &path(), false)
             {
                 return Some(entry.path());
             }
@@ -106,16 +107,19 @@ pub(super) fn config_in(program: &str, arguments: &[String]) -> Option<PathBuf> 
 mod tests {
     use super::*;
 
-    /// Returns `true` if a build gets `ops/shop/member.yml`, in a directory with one file of rules.
-    fn leaks(program: &str, (name, rules): (&str, &str)) -> bool {
+    /// Returns a directory with `ops/shop/member.yml`, and one file of rules.
+    fn directory((name, rules): (&str, &str)) -> tempfile::TempDir {
         let top = tempfile::tempdir().unwrap();
         let write = |path: &str, text: &str| fs::write(top.path().join(path), text).unwrap();
         fs::create_dir_all(top.path().join("ops/shop")).unwrap();
         write("ops/shop/member.yml", "#cloud-config\ncoreos:\n  tls-secret: a\n");
         write("member.yml", "name: Ada\n");
         write(name, rules);
+        top
+    }
 
-        config_in(program, &[top.path().display().to_string()]).is_some()
+    fn leaks(program: &str, rules: (&str, &str)) -> bool {
+        config_in(program, &[directory(rules).path().display().to_string()]).is_some()
     }
 
     #[test]
@@ -145,5 +149,18 @@ mod tests {
         assert!(!leaks("docker", ("Dockerfile.dockerignore", "ops")));
         assert!(!leaks("podman", (".containerignore", "ops")));
         assert!(leaks("docker", (".containerignore", "ops")));
+    }
+
+    #[test]
+    fn further_directory_has_only_its_own_rules() {
+        let own = directory((".dockerignore", "ops"));
+        for (program, rules, is_leaked) in
+            [("docker", "", true), ("docker", "ops", false), ("podman", "ops", true)]
+        {
+            let further = directory((".dockerignore", rules));
+            let named = format!("lib={}", further.path().display());
+            let arguments = ["--build-context".to_owned(), named, own.path().display().to_string()];
+            assert_eq!(config_in(program, &arguments).is_some(), is_leaked, "{program} {rules}");
+        }
     }
 }

@@ -59,6 +59,23 @@ fn included_file_has_its_own_directory_and_variables() {
 }
 
 #[test]
+fn config_of_a_cluster_is_copied_only_by_its_own_name() {
+    let config = ("ops/member.yml", "\u{feff}#cloud-config\ncoreos: {tls-secret: a}");
+    let mounting = |mount| format!("services: {{a: {{image: a, volumes: ['{mount}']}}}}");
+
+    for mount in [".:/www:ro", "./ops:/data"] {
+        let said = refusal(&[("c.yaml", &mounting(mount)), config]);
+        assert!(said.contains("would get `/shop/ops/member.yml`"), "{said}");
+    }
+    for (mount, file) in
+        [("./ops/member.yml:/m:ro", config), (".:/www:ro", (config.0, "name: Ada"))]
+    {
+        let stack = stack_of(Request::default(), &[("c.yaml", &mounting(mount)), file]);
+        assert_eq!(stack.notes.refusals, BTreeSet::new(), "{mount}");
+    }
+}
+
+#[test]
 fn cycle_or_conflict_gets_one_sentence() {
     assert_eq!(
         refusal(&[("c.yaml", "include: [a.yml]"), ("a.yml", "\ninclude: [c.yaml]")]),
