@@ -158,7 +158,9 @@ impl Images {
         failures: &[Untried<'_>],
         report: &mut impl Report,
     ) {
-        failures.iter().for_each(|failure| report.warn(failure.warning()));
+        for failure in failures {
+            report.warn(failure.warning());
+        }
 
         for service in &stack.services {
             let key = &*service.key;

@@ -68,16 +68,15 @@ impl Cluster {
         retries: &mut Retries,
     ) -> Result<()> {
         let deployed = self.with_untried(&boards::open(machines.values())).await?;
-        retries.retain(|(unit, reference), _| {
-            deployed
-                .iter()
-                .any(|(service, pin)| (&service.unit, &pin.reference) == (unit, reference))
-        });
+        let key =
+            |service: &compose::Service, pin: &Pin| (service.unit.clone(), pin.reference.clone());
+        let keys: BTreeSet<_> = deployed.iter().map(|(service, pin)| key(service, pin)).collect();
+        retries.retain(|key, _| keys.contains(key));
 
         // One at a time, so that a machine that has just returned keeps room on its link.
         for (service, mut pin) in deployed {
-            let key = (service.unit.clone(), pin.reference.clone());
-            let (due, delays) = retries.entry(key).or_insert((Instant::now(), DELAYS));
+            let (due, delays) =
+                retries.entry(key(&service, &pin)).or_insert((Instant::now(), DELAYS));
             if Instant::now() < *due {
                 continue;
             }
