@@ -12,7 +12,7 @@ use crate::compose::owners::{self, Owners};
 use crate::compose::tree::Item;
 use crate::compose::{FILE_BYTES_MAX, Found, Note, Notes, advice};
 use base::cli::context::is_name;
-use fleet_api::wire::directory::is_config;
+use fleet_api::wire::directory::has_secret;
 use fleet_api::wire::words::{line, word, word_after};
 
 /// Largest archive of a service, in bytes. Its unit must stay below 256 KiB.
@@ -276,7 +276,7 @@ impl<'a> Copies<'a> {
             Found::File { bytes, is_executable } => {
                 // A mount that names the file itself is meant.
                 if let Some((_, own)) = name.rsplit_once('/')
-                    && is_config(own, || base::text::decode(&bytes).ok())
+                    && has_secret(own, || base::text::decode(&bytes).ok())
                 {
                     return Err(item.note(format!(
                         "the container would get `{path}`, with a cluster's secret; move the cluster's directory elsewhere, or mount less"

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use base::glob;
-use fleet_api::wire::directory::is_config;
+use fleet_api::wire::directory::has_secret;
 
 /// Line of a `.dockerignore`.
 #[derive(Debug)]
@@ -93,7 +93,7 @@ fn config_below(top: &Path, rules: &[Rule]) -> Option<PathBuf> {
             if kind.is_dir() && is_included(rules, &path(), true) {
                 open.push((entry.path(), path()));
             } else if kind.is_file()
-                && is_config(&name, || read(&entry.path()))
+                && has_secret(&name, || read(&entry.path()))
                 && is_included(rules, &path(), false)
             {
                 return Some(entry.path());

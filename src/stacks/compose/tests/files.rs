@@ -63,9 +63,11 @@ fn config_of_a_cluster_is_copied_only_by_its_own_name() {
     let config = ("ops/member.yml", "\u{feff}#cloud-config\ncoreos: {tls-secret: a}");
     let mounting = |mount| format!("services: {{a: {{image: a, volumes: ['{mount}']}}}}");
 
-    for mount in [".:/www:ro", "./ops:/data"] {
-        let said = refusal(&[("c.yaml", &mounting(mount)), config]);
-        assert!(said.contains("would get `/shop/ops/member.yml`"), "{said}");
+    for (mount, file) in
+        [(".:/www:ro", config), ("./ops:/data", config), (".:/www:ro", ("former-secrets", "a"))]
+    {
+        let said = refusal(&[("c.yaml", &mounting(mount)), file]);
+        assert!(said.contains(&format!("would get `/shop/{}`", file.0)), "{said}");
     }
     for (mount, file) in
         [("./ops/member.yml:/m:ro", config), (".:/www:ro", (config.0, "name: Ada"))]
